@@ -21,3 +21,8 @@ def masked_crc32c(content: bytes) -> int:
     """What RocksDB stores for `content` as a checksum of type crc32c."""
     crc: int = google_crc32c.value(content)
     return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _U32
+
+
+def stored_crc32c(content: bytes) -> bytes:
+    """The masked checksum as the four bytes that stand behind a block."""
+    return masked_crc32c(content).to_bytes(4, "little")

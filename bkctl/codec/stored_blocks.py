@@ -7,7 +7,6 @@ what is known here follows the records wherever they go: into slices, among othe
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -16,8 +15,8 @@ from msgspec import Struct
 _I64 = npt.NDArray[np.int64]
 
 
-class StoredBlock(NamedTuple):
-    """A data block with its trailer, as files of format 2 to 5 with crc32c have it.
+class StoredBlock(Struct, frozen=True, gc=False):
+    """A data block with its compression type, and its crc32c, as files of format 2 to 5 have it.
 
     `codec` is the compression that its file was made with, by RocksDB's name for it. The block may
     be uncompressed for all that: where the codec was of no use.
@@ -25,6 +24,7 @@ class StoredBlock(NamedTuple):
 
     codec: str
     content: bytes
+    checksum: bytes
 
 
 class StoredBlocks(Struct, frozen=True):

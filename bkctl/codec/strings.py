@@ -7,7 +7,9 @@ indexing operation.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import builtins
+from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import groupby
 from typing import Any
 
@@ -25,8 +27,11 @@ Mask = npt.NDArray[np.bool_]
 
 _FEW = 1 << 16
 _FEW_ROWS = 64
+_NARROW = 256
 # So many bytes between two strings are copied with them.
 _GAP = 64
+# To copy so many bytes takes as long as to handle a string by itself.
+_FAR = 4096
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
@@ -42,6 +47,16 @@ def gather(data: U8, offsets: I64, size: int) -> U8:
     return np.asarray(every[offsets].view(np.uint8)).reshape(len(offsets), size)
 
 
+@lru_cache(16)
+def prefix_masks(width: int) -> Callable[[npt.NDArray[Any]], U8]:
+    """What gives, for some counts, rows of `width` bytes: so many with all bits set, then zeros."""
+    keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
+    if width > _NARROW:
+        return lambda counts: gather(keep, width - counts, width)
+    table = gather(keep, np.arange(width, -1, -1), width)
+    return lambda counts: table.take(counts, axis=0)
+
+
 def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.integer[Any]], I64]:
     """The different numbers, none below zero, in order, and how often each is there."""
     if int(numbers.max(initial=0)) < _FEW:
@@ -55,19 +70,16 @@ def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.inte
 def folded(operation: np.ufunc, rows: U8) -> U8:
     """All rows, at least one, as one: byte for byte by XOR, OR or AND.
 
-    Halves are laid upon each other, with what lies between rows: that takes a third of the time of
-    going through them one by one.
+    Many rows are taken for one long one, with what lies between them: numpy is quick along a row,
+    and slow from one to the next.
     """
-    last, count, stride = rows[-1], len(rows) - 1, rows.strides[0]
-    if count > _FEW_ROWS and rows.strides[1] == 1 and stride >= rows.shape[1]:
-        flat = as_strided(rows, (count * stride,), (1,))
-        while count > _FEW_ROWS:
-            half = count // 2 * stride
-            halves = operation(flat[:half], flat[half : 2 * half])
-            if count & 1:
-                halves[:stride] = operation(halves[:stride], flat[2 * half : count * stride])
-            flat, count = halves, count // 2
-        rows = np.concatenate((flat.reshape(count, stride)[:, : rows.shape[1]], last[None]))
+    (count, width), stride = rows.shape, rows.strides[0]
+    long_rows = (count - 1) // _FEW_ROWS
+    if long_rows > 1 and rows.strides[1] == 1 and stride >= width:
+        size = _FEW_ROWS * stride
+        few = operation.reduce(as_strided(rows, (long_rows, size), (size, 1)), axis=0)
+        rest = rows[long_rows * _FEW_ROWS :]
+        rows = np.concatenate((few.reshape(_FEW_ROWS, stride)[:, :width], rest))
     one: U8 = operation.reduce(rows, axis=0)
     return one
 
@@ -153,7 +165,7 @@ class ByteStrings:
             sliced.blocks = self.blocks.slice(start, stop)
         return sliced
 
-    def take(self, index: I64 | Mask) -> ByteStrings:
+    def take(self, index: I64 | Mask | builtins.slice) -> ByteStrings:
         """Those at the given positions, in the same buffer."""
         return ByteStrings(self.data, self.starts[index], self.lengths[index], self.width)
 
@@ -177,7 +189,7 @@ class ByteStrings:
         width = None if self.width is None else self.width - head - tail
         # Strings that differ in their first bytes may go on with common ones.
         common = self.common if head == 0 else None
-        starts, lengths = self.starts + head, self.lengths - (head + tail)
+        starts, lengths = self.starts + head if head else self.starts, self.lengths - (head + tail)
         return ByteStrings(self.data, starts, lengths, width, common, self.stride)
 
     def rows(self) -> U8:
@@ -202,7 +214,7 @@ class ByteStrings:
         if len(self) and int(self.starts.max()) + width > len(data):
             data = np.concatenate((data, np.zeros(width, np.uint8)))
         rows = gather(data, self.starts, width)
-        rows[np.arange(width) >= self.lengths[:, None]] = 0
+        rows &= prefix_masks(width)(self.lengths)
         return rows
 
     def last(self, size: int) -> U8:
@@ -210,6 +222,15 @@ class ByteStrings:
         if self.stride is not None and self.width is not None and len(self):
             return self._part(self.stride, self.width - size, size)
         return gather(self.data, self.starts + self.lengths - size, size)
+
+    def words(self, skipped: int, order: str = "<") -> U64:
+        """The 8 bytes behind those skipped as numbers; below 0 that counts from the end."""
+        if self.stride is not None and self.width is not None and len(self):
+            rows = self._part(self.stride, skipped % self.width, 8)
+        else:
+            places = self.starts + self.lengths if skipped < 0 else self.starts
+            rows = gather(self.data, places + skipped, 8)
+        return rows.view(f"{order}u8")[:, 0].astype(np.uint64)
 
     def _part(self, stride: int, skipped: int, size: int) -> U8:
         """So many bytes of each behind those skipped, as rows where they are."""
@@ -223,7 +244,7 @@ class ByteStrings:
         width = self.width
         if self.stride is not None or not width or not len(self):
             return self
-        starts = np.arange(len(self)) * width
+        starts = np.arange(0, len(self) * width, width)
         return ByteStrings(self.side_by_side(), starts, self.lengths, width, self.common, width)
 
     def compact(self) -> ByteStrings:
@@ -236,8 +257,8 @@ class ByteStrings:
         firsts = np.concatenate(([0], np.flatnonzero(starts[1:] - ends[:-1] > _GAP) + 1))
         lows, highs = starts[firsts], ends[np.append(firsts[1:], len(starts)) - 1]
         sizes = highs - lows
-        pieces = zip(lows.tolist(), highs.tolist(), strict=True)
-        data = np.concatenate([self.data[low:high] for low, high in pieces])
+        data = np.empty(int(sizes.sum()), np.uint8)
+        put(data, np.cumsum(sizes) - sizes, ByteStrings(self.data, lows, sizes))
         # How far each stretch moves, and all strings in it.
         moves = np.repeat(np.cumsum(sizes) - sizes - lows, np.diff(firsts, append=len(order)))
         moved = np.empty_like(starts)
@@ -270,9 +291,18 @@ class ByteStrings:
         first = int(self.starts.min())
         starts = self.starts - first
         ends = starts + self.lengths
-        data = self.data[first : first + int(ends.max())].tobytes()
+        spanned = self.data[first : first + int(ends.max())]
         pairs = zip(starts.tolist(), ends.tolist(), strict=True)
+        if len(spanned) > _FAR * len(self):
+            return [spanned[start:end].tobytes() for start, end in pairs]
+        data = spanned.tobytes()
         return [data[start:end] for start, end in pairs]
+
+    def equals(self, others: ByteStrings) -> bool:
+        """Whether they are the same strings as others, one for one."""
+        return np.array_equal(self.lengths, others.lengths) and np.array_equal(
+            self.padded(), others.padded()
+        )
 
     def ascends(self) -> Mask:
         """Whether each string but the first is above the one before it."""
@@ -339,6 +369,9 @@ def every(data: U8, size: int) -> npt.NDArray[np.void]:
 
 def put(data: U8, at: I64, strings: ByteStrings) -> None:
     """Write strings to their places, which do not overlap."""
+    if (strings.width or 0) > _FAR:
+        _put_singly(data, at, strings)
+        return
     if strings.width is not None:
         if strings.width:
             every(data, strings.width)[at] = every(strings.data, strings.width)[strings.starts]

@@ -1,4 +1,4 @@
-"""Leaves records out before their keys are unfolded, where their versions are not wanted.
+"""Unfolds the keys of entries: of all, or only of those whose versions are wanted.
 
 Keys of versions end with a timestamp. Where all keys are of one length, that can be read without
 the rest of them:
@@ -13,16 +13,15 @@ An incremental backup that reads all there is wants few of the versions.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, U64, Mask, gather
+from bkctl.codec.strings import I64, U8, U64, Mask, every, gather, prefix_masks
 from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.walk import Entries
+from bkctl.sst.walk import Entries, Numbers
 
 SUFFIX_SIZE = 8
 # Where more of the entries than that are chosen, unfolding all of them costs no more.
@@ -41,10 +40,8 @@ class Suffixes(Struct, frozen=True):
         if suffixes is None:
             return None
         chosen: Mask = suffixes - np.uint64(self.first) <= np.uint64(self.last - self.first)
-        is_there = entries.is_there
-        if is_there is not None:
-            chosen &= is_there
-        total = chosen.size if is_there is None else np.count_nonzero(is_there)
+        chosen &= entries.is_there
+        total = np.count_nonzero(entries.is_there)
         return chosen if np.count_nonzero(chosen) <= _WORTHWHILE * total else None
 
 
@@ -53,12 +50,9 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
     lengths, shared = entries.key_lengths, entries.shared
     length = int(lengths[0, 0])
     at = length - TRAILER_SIZE - SUFFIX_SIZE
-    same = lengths == length
-    if entries.is_there is not None:
-        same |= ~entries.is_there
-    if at < 0 or not same.all():
+    if at < 0 or ((lengths != length) & entries.is_there).any():
         return None
-    suffixes: U64 = entries.gather(data, entries.tails + (at - shared), "<u8")
+    suffixes: U64 = every(data[at:], SUFFIX_SIZE)[entries.keys].view("<u8")
     keep = np.take(_shared_bytes(length, at), shared)
     for step in range(1, len(shared)):
         others = suffixes[step] ^ suffixes[step - 1]
@@ -83,11 +77,16 @@ class Chosen(Struct):
 
     keys: U8
     cells: I64
-    shared: I64
+    shared: Numbers
 
-    def in_order(self, matrix: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """See Entries."""
-        return np.take(matrix, self.cells)
+
+def unfold_all(data: U8, entries: Entries, width: int) -> Chosen:
+    """Unfold the keys of all entries, `width` bytes at most."""
+    steps, runs = entries.shared.shape
+    keys = gather(data, entries.keys.ravel(), width)
+    _unfold(keys, entries.shared.ravel(), range(0, steps * runs, runs), [runs] * steps)
+    cells = entries.cells()
+    return Chosen(keys.take(cells, axis=0).ravel(), cells, entries.shared.take(cells))
 
 
 def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Chosen:
@@ -108,7 +107,7 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Chose
     cell_of = np.empty_like(cells)
     cell_of[slots] = cells
     shared = np.take(entries.shared, cell_of)
-    keys = gather(data, np.take(entries.tails, cell_of) - shared, width)
+    keys = gather(data, np.take(entries.keys, cell_of), width)
     _unfold(keys, shared, firsts.tolist(), sizes.tolist())
     index = np.flatnonzero(np.take(chosen, cells))
     if not len(index):
@@ -120,23 +119,20 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Chose
     return Chosen(keys.view(f"V{width}").ravel()[slots].view(np.uint8), cells[index], common)
 
 
-def _unfold(keys: U8, shared: I64, firsts: list[int], sizes: list[int]) -> None:
+def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:
     """Give keys the bytes they share: each stretch those of the stretch before, one for one."""
-    width = keys.shape[1]
-    # A row read at `width - n` of this keeps the first `n` bytes.
-    keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
-    kept = gather(keep, width - shared, width)
+    masks = prefix_masks(keys.shape[1])
     for before, first, size in zip(firsts, firsts[1:], sizes[1:], strict=False):
         here = keys[first : first + size]
         others = here ^ keys[before : before + size]
-        others &= kept[first : first + size]
+        others &= masks(shared[first : first + size])
         here ^= others
 
 
-def _needed(shared: I64, chosen: Mask) -> Mask:
+def _needed(shared: Numbers, chosen: Mask) -> Mask:
     """The chosen entries, and those before them in their runs that have bytes they share."""
     needed = np.empty_like(chosen)
-    wanted = np.zeros(chosen.shape[1], np.int64)
+    wanted = np.zeros_like(shared[0])
     for step in range(len(chosen) - 1, -1, -1):
         own = shared[step]
         needed[step] = chosen[step] | (own < wanted)

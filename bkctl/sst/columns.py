@@ -1,6 +1,6 @@
 """The records of many data blocks at once, as columns: what `blocks` does, without a loop a record.
 
-`walk` finds the entries; the keys are unfolded here, step by step for all runs of entries at once.
+`walk` finds the entries, and `choice` unfolds their keys, step by step for all runs at once.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, gather
+from bkctl.codec.strings import I64, U64, ByteStrings, gather
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.choice import Suffixes, unfold_chosen
+from bkctl.sst.choice import Suffixes, unfold_all, unfold_chosen
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
-from bkctl.sst.walk import PADDING, Entries, find_entries, find_runs, varints
+from bkctl.sst.walk import PADDING, find_entries, find_runs, varints
 
 MAX_KEY_SIZE = PADDING
 _MAX_UNFOLDED = 64 << 20
@@ -68,16 +68,21 @@ def decode_blocks(blocks: Sequence[bytes], wanted: Suffixes | None = None) -> Co
         raise CorruptionError(f"keys of {width} bytes, or too many of them in a block")
     chosen = None if wanted is None else wanted.choose(data, entries)
     if chosen is None:
-        rows, in_order = _unfolded(data, entries, width), entries.in_order
-        shared = in_order(entries.shared)
+        some = unfold_all(data, entries, width)
     else:
         some = unfold_chosen(data, entries, chosen, width)
-        rows, shared, in_order = some.keys, some.shared, some.in_order
-    keys, trailers = _keys(rows, in_order(entries.key_lengths), width)
-    values = ByteStrings(data, in_order(entries.values), in_order(entries.value_lengths))
-    columns = Columns(keys, trailers, values)
-    if keys.width:
-        columns.is_distinct = _compare(keys, shared)
+    key_lengths, value_lengths = (
+        entries.key_lengths.take(some.cells),
+        entries.value_lengths.take(some.cells),
+    )
+    starts = np.arange(0, len(some.keys), width)
+    internal = ByteStrings(some.keys, starts, key_lengths.astype(np.int64), stride=width)
+    value_starts = entries.keys.take(some.cells)
+    value_starts += internal.lengths
+    values = ByteStrings(data, value_starts, value_lengths.astype(np.int64))
+    columns = Columns(internal.trimmed(0, TRAILER_SIZE), internal.words(-TRAILER_SIZE), values)
+    if columns.keys.width:
+        columns.is_distinct = _compare(columns.keys, some.shared.astype(np.int64))
     return columns
 
 
@@ -128,16 +133,17 @@ def user_keys(internal_keys: ByteStrings) -> ByteStrings:
 def _compare(keys: ByteStrings, shared: I64) -> bool:
     """Find what keys of one width have in common with those before them; whether all ascend.
 
-    `shared` is what an entry says it shares, which may be less than it could.
+    They are one stride apart. `shared` is what an entry says it shares: that may be less.
     """
     assert keys.width is not None
     common = np.minimum(shared, keys.width - 1)
-    data, after, before = keys.data, keys.starts[1:], keys.starts[:-1]
-    here, there = data[after + common[1:]], data[before + common[1:]]
+    data, before = keys.data, keys.starts[:-1]
+    later, places = data[keys.stride :], before + common[1:]
+    here, there = later.take(places), data.take(places)
     # Where the first bytes not shared are equal, more than that is common: a restart, mostly.
     more = np.flatnonzero(here == there)
     if len(more):
-        left = gather(data, after[more], keys.width)
+        left = gather(later, before[more], keys.width)
         right = gather(data, before[more], keys.width)
         differs = left != right
         first = differs.argmax(axis=1)
@@ -146,29 +152,3 @@ def _compare(keys: ByteStrings, shared: I64) -> bool:
         common[1:][more] = np.where(differs[number, first], first, keys.width)
     keys.common = common
     return bool((here > there).all())
-
-
-def _unfolded(data: U8, entries: Entries, width: int) -> U8:
-    """All keys in order, `width` bytes each.
-
-    What an entry shares comes from the row of the one before.
-    """
-    steps = len(entries.shared)
-    keys = entries.gather(data, entries.tails - entries.shared, f"V{width}")
-    keys = keys.view(np.uint8).reshape(steps, -1)
-    # A row read at `width - n` of this keeps the first `n` bytes.
-    keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
-    kept = gather(keep, (width - entries.shared).ravel(), width).reshape(steps, -1)
-    for step in range(1, steps):
-        others = keys[step] ^ keys[step - 1]
-        others &= kept[step]
-        keys[step] ^= others
-    in_order = entries.in_order(keys.view(f"V{width}").reshape(entries.shared.shape))
-    return in_order.view(np.uint8)
-
-
-def _keys(rows: U8, lengths: I64, width: int) -> tuple[ByteStrings, U64]:
-    """User keys and trailers out of internal keys, which begin `width` bytes apart."""
-    internal = ByteStrings(rows, np.arange(len(lengths)) * width, lengths, stride=width)
-    trailers = internal.last(TRAILER_SIZE).view("<u8").astype(np.uint64).ravel()
-    return internal.trimmed(0, TRAILER_SIZE), trailers

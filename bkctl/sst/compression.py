@@ -85,8 +85,6 @@ class Decompressor:
         """
         if codec == NONE:
             return bytes(payload)
-        if codec == LZ4 and self._sized and (plain := self._usual_lz4(payload, limit)) is not None:
-            return plain
         name = _NAMES.get(codec)
         if name is None:
             raise CorruptionError(f"unknown compression type {codec:#04x}")
@@ -109,18 +107,28 @@ class Decompressor:
             raise CorruptionError(f"the {name} block declares {size} bytes and holds {len(plain)}")
         return plain
 
-    def _usual_lz4(self, payload: bytes | memoryview, limit: int) -> bytes | None:
-        """The plain block of what most blocks are; None where anything is wrong with it."""
-        try:
-            size, start = decode_uvarint(payload, 0)
-            if size > limit:
-                return None
-            plain: bytes = lz4.block.decompress(
-                payload[start:], uncompressed_size=size, dict=self._dictionary
-            )
-        except (lz4.block.LZ4BlockError, CorruptionError, ValueError):
-            return None
-        return plain if len(plain) == size else None
+    def decompress_block(self, content: bytes, limit: int) -> bytes:
+        """As `decompress`, of a payload with its compression type behind it.
+
+        Nearly all blocks are of lz4 or zstd, and of 128 bytes to 2 MiB: those take few steps.
+        """
+        codec, view = content[-1], memoryview(content)
+        if self._sized and len(content) > 3 and content[0] >= 0x80:
+            size, start = content[0] - 0x80 + (content[1] << 7), 2
+            if size >= 1 << 14:
+                size, start = size + (content[2] - 1 << 14), 3
+            if size < 1 << 21 and size <= limit:
+                plain: bytes | None = None
+                try:
+                    if codec == LZ4:
+                        plain = lz4.block.decompress(view[start:-1], size, False, self._dictionary)
+                    elif codec == ZSTD:
+                        plain = self._run_zstd(view[start:-1], size)
+                except _FAILURES:
+                    pass  # the long way says what is wrong
+                if plain is not None and len(plain) == size:
+                    return plain
+        return self.decompress(codec, view[:-1], limit)
 
     def _declared(
         self, codec: int, payload: bytes | memoryview

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, ByteStrings, every, put
+from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, every, put
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 
@@ -55,7 +55,7 @@ def encode_blocks(
     firsts = _first_rows(np.cumsum(sizes + restart_cost), block_size, breaks)
     counts = np.diff(firsts, append=count)
     in_block = np.arange(count) - np.repeat(firsts, counts)
-    restarts = np.flatnonzero(in_block % RESTART_INTERVAL == 0)
+    restarts = np.flatnonzero(in_block & RESTART_INTERVAL - 1 == 0)
     shared[restarts] = 0
     tails = keys.lengths - shared
     numbers = (shared, tails + TRAILER_SIZE, value_lengths)
@@ -68,8 +68,8 @@ def encode_blocks(
     starts = np.cumsum(sizes) - sizes + np.repeat(extra, counts)
     data = np.empty(int(bounds[-1]), np.uint8)
     at = _put_headers(data, starts, *numbers)
-    put(data, at, ByteStrings(keys.data, keys.starts + shared, tails))
-    at = at + tails
+    _put_tails(data, at, ByteStrings(keys.data, keys.starts + shared, tails), value_lengths)
+    at += tails
     trailer = np.frombuffer(PLAIN_TRAILER, f"V{TRAILER_SIZE}")
     every(data, TRAILER_SIZE)[at] = trailer[0]
     at += TRAILER_SIZE
@@ -97,6 +97,22 @@ def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:
     _put_varints(data, _put_varints(data, at + keys.lengths, offsets), sizes)
     data[total:].view("<u4")[:] = np.append(starts, len(keys))
     return data.tobytes()
+
+
+def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> None:
+    """Write what keys do not share, before trailers and values are written behind it.
+
+    Where those have room for it, as many bytes are taken of all as of the longest: in one step.
+    """
+    width = int(tails.lengths.max())
+    if width and width <= int((tails.lengths + value_lengths).min()) + TRAILER_SIZE:
+        # Behind the last ones in their buffer there is not so much.
+        last = len(tails.data) - width
+        every(data, width)[at] = every(tails.data, width)[np.minimum(tails.starts, last)]
+        others = np.flatnonzero(tails.starts > last)
+        at, tails = at[others], tails.take(others)
+    if len(tails):
+        put(data, at, tails)
 
 
 def _shared(keys: ByteStrings) -> I64:
@@ -128,7 +144,7 @@ def _shared(keys: ByteStrings) -> I64:
 def _first_rows(ends: I64, block_size: int, breaks: I64 | None) -> I64:
     """The first record of each block: as many as fit into the size, and at least one."""
     firsts, row, base = [], 0, 0
-    listed = ends.tolist()
+    listed = ends.data
     for stop in (*([] if breaks is None else breaks.tolist()), len(listed)):
         while row < stop:
             firsts.append(row)
@@ -137,8 +153,8 @@ def _first_rows(ends: I64, block_size: int, breaks: I64 | None) -> I64:
     return np.array(firsts)
 
 
-def _varint_sizes(numbers: I64) -> I64:
-    sizes = np.ones(len(numbers), np.int64)
+def _varint_sizes(numbers: I64) -> U8:
+    sizes = np.ones(len(numbers), np.uint8)
     top = int(numbers.max())
     for bits in range(7, top.bit_length(), 7):
         sizes += numbers >= 1 << bits
@@ -149,11 +165,12 @@ def _put_headers(data: U8, at: I64, shared: I64, unshared: I64, lengths: I64) ->
     """Write the three numbers before each entry; returns the positions behind them."""
     if max(int(shared.max()), int(unshared.max())) < 1 << 7 and int(lengths.max()) < 1 << 14:
         # At most four bytes: a fourth that is none of the header's is written over afterwards.
-        is_longer = lengths >= 1 << 7
-        third = (lengths & 0x7F | is_longer << 7) << 16
-        header = shared | unshared << 8 | third | lengths >> 7 << 24
-        every(data, _U32_SIZE)[at] = header.astype("<u4").view(f"V{_U32_SIZE}")
-        return at + 3 + is_longer
+        is_longer = (lengths >= 1 << 7).view(np.uint8)
+        headers = np.empty((len(at), _U32_SIZE), np.uint8)
+        headers[:, 0], headers[:, 1] = shared, unshared
+        headers[:, 2], headers[:, 3] = lengths.astype(np.uint8) | is_longer * 0x80, lengths >> 7
+        every(data, _U32_SIZE)[at] = as_scalars(headers, "V")
+        return at + (is_longer + 3)
     for number in (shared, unshared, lengths):
         at = _put_varints(data, at, number)
     return at

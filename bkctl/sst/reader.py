@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
-from bkctl.codec.crc32c import masked_crc32c
+from bkctl.codec.crc32c import stored_crc32c
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import data_entries, meta_entries
@@ -161,37 +161,47 @@ class SstReader:
         before its first block, once it holds `plain_bytes`. To `stored` each is added as it is,
         None where other files cannot have it so.
         """
-        ahead_to = handles[-1].end
-        decompress, read = self._data_codec.decompress, self._bytes.read
-        footer = self.footer
-        is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
-        is_usual = is_plain_crc and ahead_to <= footer.offset
         codec = "" if stored is None else self._common_codec
+        decompress = self._data_codec.decompress_block
         plain: list[bytes] = []
         try:
-            for handle in handles:
-                content, as_stored = None, b""
-                if is_usual and handle.size <= MAX_BLOCK_SIZE:
-                    raw = read(handle.offset, handle.size + BLOCK_TRAILER_SIZE, ahead_to)
-                    whole = raw[:-4]
-                    if masked_crc32c(whole) == int.from_bytes(raw[-4:], "little"):
-                        content, as_stored = memoryview(whole), raw
-                if content is None:  # another kind of checksum, or whatever is wrong
-                    content = self._stored(handle, ahead_to)
-                plain.append(decompress(content[-1], content[:-1], MAX_BLOCK_SIZE))
+            for content, checksum in self._checked(handles):
+                block = decompress(content, MAX_BLOCK_SIZE)
+                plain.append(block)
                 if stored is not None:
                     # The last byte has marks of what not every reader knows, as a hash index.
-                    is_common = codec and plain[-1][-1:] == b"\0"
-                    if is_common and not as_stored:
-                        as_stored = _with_checksum(content)
-                    stored.append(StoredBlock(codec, as_stored) if is_common else None)
-                plain_bytes -= len(plain[-1])
+                    is_common = codec and block[-1:] == b"\0"
+                    stored.append(StoredBlock(codec, content, checksum) if is_common else None)
+                plain_bytes -= len(block)
                 if plain_bytes <= 0:
                     break
         except CorruptionError:
-            with located(self.name, handle.offset):
+            with located(self.name, handles[len(plain)].offset):
                 raise
         return plain
+
+    def _checked(self, handles: Sequence[BlockHandle]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield sound blocks as stored, the compression type behind each, and their crc32c."""
+        footer, ahead_to = self.footer, handles[-1].end
+        is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
+        is_usual = is_plain_crc and ahead_to <= footer.offset
+        read, read_at = b"", 0
+        for handle in handles:
+            if is_usual and handle.size <= MAX_BLOCK_SIZE:
+                start, size = handle.offset - read_at, handle.size + BLOCK_TRAILER_SIZE
+                if start < 0 or start + size > len(read):
+                    read_at, start = handle.offset, 0
+                    ahead = min(CachedReader.AHEAD, ahead_to - read_at)
+                    read = self._bytes.read(read_at, max(size, ahead))
+                end = start + size - 4
+                content = read[start:end]
+                checksum = stored_crc32c(content)
+                if checksum == read[end : end + 4]:
+                    yield content, checksum
+                    continue
+            # Another kind of checksum, or whatever is wrong.
+            content = bytes(self._stored(handle, ahead_to))
+            yield content, stored_crc32c(content)
 
     def forget(self) -> None:
         """Give up what was read ahead; what is read next is fetched anew."""
@@ -358,9 +368,3 @@ class SstReader:
         footer = self.footer
         plain = stored_checksum(footer.checksum_type, content)
         return (plain + context_modifier(footer.base_context, offset)) & 0xFFFFFFFF
-
-
-def _with_checksum(content: memoryview) -> bytes:
-    """A block and its compression type, with its crc32c behind them."""
-    whole = bytes(content)
-    return whole + masked_crc32c(whole).to_bytes(4, "little")

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from operator import itemgetter
-from typing import NamedTuple
 
 import lz4.block
 import numpy as np
@@ -23,7 +22,8 @@ import snappy
 import zstandard
 from msgspec import Struct
 
-from bkctl.codec.crc32c import masked_crc32c
+from bkctl.codec.crc32c import stored_crc32c
+from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
@@ -35,11 +35,13 @@ from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, enc
 from bkctl.sst.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 
 FORMAT_VERSION = 5
-BLOCK_SIZE = 16 << 10
+BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2
-_ZSTD_LEVEL = 3
-# Records are laid out in blocks once there are so many bytes of them: 64 blocks and up.
+# Its usual level, with tables that fit a block and the processor's first cache: a fifth faster,
+# for a hundredth in size.
+_ZSTD_USUAL = zstandard.ZstdCompressionParameters(compression_level=3, hash_log=12, chain_log=12)
+# Records are laid out in blocks once there are so many bytes of them: 32 blocks and up.
 _FLUSH_BYTES = 1 << 20
 # So many are told one by one in less time than all at once.
 _FEW_BLOCKS = 64
@@ -47,15 +49,16 @@ _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", Z
 _UNKNOWN_FAMILY = (1 << 31) - 1
 
 Compress = Callable[[memoryview], bytes]
-_Placed = tuple[int, bytes, bytes]
-"""A block: the number of its last record among those at hand, its key, and what is stored."""
+_Placed = tuple[int, bytes, bytes, bytes]
+"""A block: the number of its last record among those at hand, its key, content and checksum."""
 
 
 def _compressor(codec: str, level: int | None) -> tuple[int, Compress]:
     """The compression type, and what makes a payload (without the plain size before it)."""
     if codec == "zstd":
-        zstd = zstandard.ZstdCompressor(level=_ZSTD_LEVEL if level is None else level)
-        return ZSTD, zstd.compress
+        if level is None:
+            return ZSTD, zstandard.ZstdCompressor(compression_params=_ZSTD_USUAL).compress
+        return ZSTD, zstandard.ZstdCompressor(level=level).compress
     if codec == "lz4" and level is None:
         return LZ4, lambda plain: lz4.block.compress(plain, store_size=False)
     if codec == "lz4":
@@ -107,13 +110,13 @@ class TableBuilder:
         self._entries += len(keys)
         self._key_bytes += key_bytes + TRAILER_SIZE * len(keys)
         self._value_bytes += value_bytes
-        if self._pending_bytes and key_bytes + value_bytes >= _FLUSH_BYTES:
-            # Enough by itself: nothing is copied to join it with what came before.
-            self._flush()
         self._pending.append(Rows(keys, values))
         self._pending_bytes += key_bytes + value_bytes
         if self._pending_bytes >= _FLUSH_BYTES:
             self._flush()
+        if self._pending and len(self._pending[-1].values.data) > _FLUSH_BYTES:
+            # The few that wait would keep all in memory that was read with them.
+            self._pending[-1].values = self._pending[-1].values.compact()
         return self._taken()
 
     def finish(self, noted: Mapping[str, bytes]) -> list[bytes]:
@@ -152,32 +155,32 @@ class TableBuilder:
             self._pending = from_row(pieces, stop)
         is_loose = np.ones(stop, np.bool_)
         blocks: list[_Placed] = []
-        for block in whole:
-            is_loose[block.first : block.stop] = False
-            blocks.append((block.stop - 1, block.last_key, block.content))
+        for first, behind, last_key, block in whole:
+            is_loose[first:behind] = False
+            blocks.append((behind - 1, last_key, block.content, block.checksum))
         loose = np.flatnonzero(is_loose)
         if len(loose):
             blocks += self._made(pieces, loose)
             blocks.sort(key=itemgetter(0))
-        self._last_keys += [key for _, key, _ in blocks]
-        self._sizes += [len(content) - BLOCK_TRAILER_SIZE for _, _, content in blocks]
-        written = b"".join([content for _, _, content in blocks])
+        self._last_keys += [key for _, key, _, _ in blocks]
+        self._sizes += [len(content) - 1 for _, _, content, _ in blocks]
+        written = b"".join([piece for block in blocks for piece in block[2:]])
         self._offset += len(written)
         self._written.append(written)
 
     def _made(self, pieces: Sequence[Rows], index: I64) -> Iterator[_Placed]:
         """Blocks of the records at ascending positions, each of records that follow each other."""
+        breaks = None
+        if len(index) < sum(map(len, pieces)):
+            pieces, breaks = _taken(pieces, index), np.flatnonzero(np.diff(index) > 1) + 1
         keys = ByteStrings.joined([piece.keys for piece in pieces])
-        values = [piece.values for piece in pieces]
-        if len(index) < len(keys):
-            keys, values = keys.thinned(index), _taken(values, index)
-        blocks = encode_blocks(keys, values, BLOCK_SIZE, np.flatnonzero(np.diff(index) > 1) + 1)
+        blocks = encode_blocks(keys, [piece.values for piece in pieces], BLOCK_SIZE, breaks)
         plain = blocks.data.data
         last_rows = index[blocks.last_rows].tolist()
         last_keys = keys.take(blocks.last_rows).tolist()
         places = pairwise(blocks.bounds)
         for row, key, (start, stop) in zip(last_rows, last_keys, places, strict=True):
-            yield row, key, b"".join(self._stored(plain[start:stop], self._type))
+            yield row, key, *self._stored(plain[start:stop], self._type)
 
     def _index(self) -> bytes:
         """The index block of all data blocks, which stand one behind the other."""
@@ -208,7 +211,7 @@ class TableBuilder:
                 size = b"" if compression == SNAPPY else _uvarint(len(plain))
                 content = b"".join((size, payload, bytes((compression,))))
         content = content or bytes(plain) + bytes([NONE])
-        return content, masked_crc32c(content).to_bytes(4, "little")
+        return content, stored_crc32c(content)
 
     def _properties(
         self, data_size: int, index_size: int, noted: Mapping[str, bytes]
@@ -255,12 +258,14 @@ _FIXED_PROPERTIES = {
 }
 
 
-def _taken(pieces: Iterable[ByteStrings], index: I64) -> list[ByteStrings]:
-    """The strings at the given ascending positions among those of all pieces, by pieces."""
+def _taken(pieces: Iterable[Rows], index: I64) -> list[Rows]:
+    """The records at the given ascending positions among those of all pieces, by pieces."""
     taken, start = [], 0
     for piece in pieces:
         first, stop = np.searchsorted(index, (start, start + len(piece)))
-        taken.append(piece.take(index[first:stop] - start))
+        if first < stop:
+            own = index[first:stop] - start
+            taken.append(Rows(piece.keys.thinned(own), piece.values.take(own)))
         start += len(piece)
     return taken
 
@@ -288,7 +293,7 @@ def _block(entries: Iterable[bytes]) -> bytes:
 #     blocks       |xxxxx|xxxxx|   |xxxxx|     |xxxx     whose rest may come with the next piece
 
 
-class Rows(Struct, frozen=True):
+class Rows(Struct):
     """Records to be written: keys and values."""
 
     keys: ByteStrings
@@ -302,13 +307,8 @@ class Rows(Struct, frozen=True):
         return Rows(self.keys.slice(start, stop), self.values.slice(start, stop))
 
 
-class Whole(NamedTuple):
-    """A block that is there with all its records, `[first, stop)` of those of all pieces."""
-
-    first: int
-    stop: int
-    last_key: bytes
-    content: bytes
+Whole = tuple[int, int, bytes, StoredBlock]
+"""A block with all its records, `[first, stop)` of those of all pieces, and the last one's key."""
 
 
 def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
@@ -320,7 +320,7 @@ def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
     start, begun = 0, None
     for piece in pieces:
         end, going_on = start + len(piece), None
-        ended: list[tuple[int, int, bytes]] = []
+        ended: list[tuple[int, int, StoredBlock]] = []
         stored = piece.values.blocks
         if stored is not None:
             firsts = stored.firsts + start
@@ -332,12 +332,12 @@ def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
                 if stop > end:
                     going_on = block, first
                 else:
-                    ended.append((first, stop, block.content))
+                    ended.append((first, stop, block))
         if ended:
             last_rows = np.array([stop for _, stop, _ in ended]) - (start + 1)
             last_keys = piece.keys.take(last_rows).tolist()
-            for (first, stop, content), key in zip(ended, last_keys, strict=True):
-                found.append(Whole(first, stop, key, content))
+            for (first, stop, block), key in zip(ended, last_keys, strict=True):
+                found.append((first, stop, key, block))
         start, begun = end, going_on
     return found, start if begun is None else begun[1]
 

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, Mask
+from bkctl.codec.strings import I64, U8, U32, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 
@@ -29,46 +29,43 @@ _IS_LONG = 0x8080
 _IS_LONGER = 0x80800000
 
 
-def _advances() -> I64:
+def _advances() -> npt.NDArray[np.uint16]:
     """By an entry's third and fourth byte: the size of its header and its value.
 
     The first two bytes are one varint each, the others the value's length, or its beginning.
     """
-    third, fourth = np.arange(1 << 16) & 0xFF, np.arange(1 << 16) >> 8
-    return np.where(third < 0x80, 3 + third, 4 + (third & 0x7F) + (fourth << 7))
+    third = np.arange(256, dtype=np.uint16)
+    fourth = third[:, None]
+    return np.where(third < 0x80, 3 + third, 4 + (third & 0x7F) + (fourth << 7)).ravel()
 
 
 _ADVANCES = _advances()
 
 
+Numbers = npt.NDArray[np.signedinteger[Any]]
+"""Of as few bits as they need: less is moved that way."""
+
+
 class Entries(Struct):
     """What entries say of themselves, as matrices: in row `i` the `i`-th of each run.
 
-    A key has `shared` bytes of the one before it, then those at `tails` up to `values`.
+    A key has `shared` bytes of the one before it. The others lie where they would if all of it
+    began at `keys`, and the value follows them.
     """
 
-    is_there: Mask | None
-    """Which runs have so many; what is not there is 0 in the others. None: all are."""
-    shared: I64
-    key_lengths: I64
-    tails: I64
-    values: I64
-    value_lengths: I64
+    is_there: Mask
+    """Which runs have so many; lengths of what is not there are 0."""
+    shared: Numbers
+    key_lengths: Numbers
+    keys: I64
+    value_lengths: Numbers
 
-    @staticmethod
-    def gather(data: U8, offsets: I64, kind: str) -> npt.NDArray[Any]:
-        """Something of `kind` at an offset for each entry, as a matrix like the others.
-
-        Bytes are read in their order: to jump from run to run for each takes several times as long.
-        """
-        every = np.ndarray((len(data) - np.dtype(kind).itemsize + 1,), kind, data, 0, (1,))
-        return np.ascontiguousarray(every[np.ascontiguousarray(offsets.T)].T)
-
-    def in_order(self, matrix: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """What a matrix says of the entries, in their order."""
-        if self.is_there is None:
-            return np.asarray(matrix.T).ravel()
-        return np.asarray(matrix.T[self.is_there.T])
+    def cells(self) -> I64:
+        """Where the matrices, taken for one row, have the entries: in their order."""
+        steps, runs = self.is_there.shape
+        by_runs = np.arange(steps * runs).reshape(steps, runs).T.ravel()
+        cells: I64 = by_runs[self.is_there.T.ravel()]
+        return cells
 
 
 def find_runs(data: U8, sizes: I64) -> tuple[I64, I64]:
@@ -107,9 +104,7 @@ def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
     """All entries of the runs; all lengths are checked. Raises CorruptionError."""
     entries = _short_entries(data, starts, stops) or _any_entries(data, starts, stops)
     shared, key_lengths = entries.shared, entries.key_lengths
-    too_short = key_lengths < TRAILER_SIZE
-    if entries.is_there is not None:
-        too_short &= entries.is_there
+    too_short = (key_lengths < TRAILER_SIZE) & entries.is_there
     if too_short.any() or shared[0].any() or (shared[1:] > key_lengths[:-1]).any():
         raise CorruptionError("an entry's lengths do not fit its key, or the one before it")
     return entries
@@ -118,23 +113,23 @@ def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
 def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     """The entries if they have short keys, and values below 16 KiB; None if not.
 
-    Each run is read on behind its end, as if more followed, until all have ended. That is looked
-    at then, once for all: what is read by mistake does no harm.
+    A run that has ended stays where it is until all have. That is looked at then, once for all:
+    what is read by mistake does no harm.
     """
     u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
-    last = len(u32) - 1
     position = starts
     positions, heads = [], []
     # All have as many entries, mostly, and that is a power of two.
     for step in range(1, _MAX_RUN + 1):
         positions.append(position)
-        head = u32[position].astype(np.int64)
+        head = u32[position]
         heads.append(head)
         if step == 1 and _need_more(head):
             return None
-        position = position + (head >> 8 & 0xFF)
-        position += _ADVANCES[head >> 16]
-        np.minimum(position, last, out=position)
+        advance = _ADVANCES.take(head.view("<u2")[1::2])
+        advance += head.view(np.uint8)[1::4]
+        position = position + advance
+        np.minimum(position, stops, out=position)
         if step & (step - 1) == 0:
             if not (position < stops).any():
                 break
@@ -142,32 +137,29 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
                 return None
     else:
         return None
-    return _understood(np.array(positions), np.array(heads), position, stops)
+    return _understood(np.array(positions), np.array(heads), stops)
 
 
-def _understood(positions: I64, heads: I64, ends: I64, stops: I64) -> Entries | None:
+def _understood(positions: I64, heads: U32, stops: I64) -> Entries | None:
     """What the first four bytes of entries say; None if some need more than those."""
-    is_there: Mask | None = positions < stops
-    assert is_there is not None
-    if is_there.all():
-        is_there = None
-    else:
-        counts = np.count_nonzero(is_there, axis=0)
-        ends = np.concatenate((positions, ends[None]))[counts, np.arange(len(stops))]
-        positions *= is_there
-        heads *= is_there
+    is_there = positions < stops
+    heads *= is_there
     if _need_more(heads):
         return None
-    if (ends != stops).any():
+    of_keys, of_values = heads.astype(np.int16), (heads >> 16).astype(np.int16)
+    shared, unshared = of_keys & 0x7F, of_keys >> 8
+    is_longer = of_values >> 7 & 1
+    value_lengths = (of_values & 0x7F) + (of_values >> 8 << 7) * is_longer
+    header_sizes = (is_longer + 3) * is_there
+    # No run has ended early; so none has ended late if they all come to what they should.
+    sizes = header_sizes + unshared + value_lengths
+    if sizes.sum(dtype=np.int64) != (stops - positions[0]).sum():
         raise CorruptionError(_PAST_ITS_BLOCK)
-    shared, unshared = heads & 0x7F, heads >> 8 & 0x7F
-    header_sizes = (heads >> 23 & 1) + 3
-    tails = positions + header_sizes
-    value_lengths = _ADVANCES[heads >> 16] - header_sizes
-    return Entries(is_there, shared, shared + unshared, tails, tails + unshared, value_lengths)
+    positions += header_sizes - shared
+    return Entries(is_there, shared, shared + unshared, positions, value_lengths)
 
 
-def _need_more(heads: I64) -> bool:
+def _need_more(heads: U32) -> bool:
     """Whether four bytes are not enough for some entries' numbers."""
     return bool((heads & _IS_LONG).any() or ((heads & _IS_LONGER) == _IS_LONGER).any())
 
@@ -184,11 +176,10 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
         shared, tails = varints(data, position)
         unshared, tails = varints(data, tails)
         value_lengths, tails = varints(data, tails)
-        values = tails + unshared
-        position = values + value_lengths
+        position = tails + unshared + value_lengths
         if (position > stops).any():
             raise CorruptionError(_PAST_ITS_BLOCK)
-        steps.append((runs, shared, shared + unshared, tails, values, value_lengths))
+        steps.append((runs, shared, shared + unshared, tails - shared, value_lengths))
         more = np.flatnonzero(position < stops)
         position, stops, runs = position[more], stops[more], runs[more]
     shape = len(steps), len(starts)

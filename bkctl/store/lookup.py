@@ -101,15 +101,15 @@ class Lookup:
             # The blocks to read, the first key of each, and their bytes as stored.
             blocks: list[int] = []
             firsts: list[int] = []
-            stored = 0
-            while number is not None and keys[number] <= file.largest_key:
-                block = table.block_of(keys[number], blocks[-1] if blocks else 0)
-                if block is not None and (not blocks or block != blocks[-1]):
+            stored, reached = 0, b""
+            while number is not None and (key := keys[number]) <= file.largest_key:
+                if key > reached and (block := table.block_of(key)) is not None:
                     if stored >= left:
                         break
                     blocks.append(block)
                     firsts.append(number)
                     stored += table.stored_size(block)
+                    reached = table.separator(block)
                 number = next(numbers, None)
             if not blocks:
                 continue

@@ -122,10 +122,10 @@ class Table:
         """No key of the block is above it, nor one of the next block below."""
         return self._separators[block]
 
-    def block_of(self, key: bytes, first: int) -> int | None:
-        """The number of the one block from `first` on that can hold `key`'s newest record."""
-        block = bisect_left(self._separators, key, first)
-        return block if block < len(self) else None
+    def block_of(self, key: bytes) -> int | None:
+        """The number of the one block that can hold `key`'s newest record."""
+        block = bisect_left(self._separators, key)
+        return block if block < len(self._separators) else None
 
     def offset_of(self, block: int) -> int:
         """Where the block lies in the file."""
@@ -212,9 +212,8 @@ def _stored_blocks(
     columns: Columns, stretches: Sequence[Stretch], blocks: Sequence[bytes]
 ) -> StoredBlocks | None:
     """The blocks that a file made to be ingested may have: of values with sequence number 0."""
-    is_plain = columns.trailers == _PLAIN_TRAILER
     stored = [block for stretch in stretches for block in stretch.stored]
-    if not any(stored) or not is_plain.any():
+    if not any(stored) or not (is_plain := columns.trailers == _PLAIN_TRAILER).any():
         return None
     counts = row_counts(columns, blocks)
     firsts = np.cumsum(counts) - counts

@@ -97,7 +97,7 @@ def test_what_is_no_sst_file_is_named(tmp_path: Path) -> None:
 def test_a_damaged_block_met_by_a_scan_is_told_by_the_files_own_name(tmp_path: Path) -> None:
     files = [
         layer_file(tmp_path / "good", dict.fromkeys(KEYS[:500], b"v" * 100)),
-        layer_file(tmp_path / "bad", dict.fromkeys(KEYS[500:], b"w" * 100)),
+        layer_file(tmp_path / "bad", dict.fromkeys(KEYS[500:], b"w" * 200)),
     ]
     with FileReader(tmp_path / "bad") as reader:
         blocks = list(SstReader(reader, "bad").blocks())
