@@ -92,6 +92,7 @@ class RangeFiles:
                     values = values.slice(count_long, len(values))
                     self._cut_full(entries.keys[0])
                 self._write(entries, values)
+                del values  # or they are kept while the next are read
 
     def _write(self, entries: Segment, long_values: ByteStrings) -> None:
         self._writer.write(entries, long_values)

@@ -17,7 +17,7 @@ import numpy as np
 
 from bkctl.codec.crc64 import Crc64Xor, xor_rows
 from bkctl.codec.memcomparable import decode
-from bkctl.codec.strings import I64, U8, ByteStrings, distinct, folded, gather
+from bkctl.codec.strings import I64, U8, ByteStrings, distinct, folded, gather, prefix_masks
 from bkctl.errors import CorruptionError
 
 _GROUP = 9
@@ -180,5 +180,5 @@ def _right_aligned(strings: ByteStrings, width: int) -> U8:
     if int(starts.min()) < 0:
         data, starts = np.concatenate((np.zeros(width, np.uint8), data)), starts + width
     rows = gather(data, starts, width)
-    rows[np.arange(width) < (width - strings.lengths)[:, None]] = 0
+    rows &= ~prefix_masks(width)(width - strings.lengths)
     return rows

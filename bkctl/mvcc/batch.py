@@ -19,6 +19,7 @@ _MAX_VARINT = 10
 _COLUMNS = np.arange(_MAX_VARINT)
 _SHIFTS = (7 * _COLUMNS).astype(np.uint64)
 _CONTINUED = np.uint64(0x8080808080808080)
+_HALVES = np.array([(1, 0x00FF00FF00FF00FF), (2, 0x0000FFFF0000FFFF), (4, 0xFFFFFFFF)], np.uint64)
 # A timestamp of our days takes nine bytes.
 _USUAL_VARINT = 9
 # What is read may run past a record's end by so much, before that end is looked at.
@@ -47,13 +48,7 @@ class Keys(Struct):
 
 def timestamps_of(keys: ByteStrings) -> U64:
     """The timestamps of versioned keys."""
-    return _timestamps(keys.last(TS_SIZE))
-
-
-def _timestamps(suffixes: U8) -> U64:
-    inverted = suffixes.view(">u8").astype(np.uint64).ravel()
-    timestamps: U64 = inverted ^ np.uint64(MAX_TS)
-    return timestamps
+    return ~keys.words(-TS_SIZE, ">")
 
 
 def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
@@ -66,14 +61,14 @@ def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
         suffixes = (timestamps ^ np.uint64(MAX_TS)).astype(">u8").view(f"V{TS_SIZE}")
         every = np.ndarray((len(flat) - TS_SIZE + 1,), f"V{TS_SIZE}", flat, 0, (1,))
         every[starts + keys.lengths - TS_SIZE] = suffixes
-    return ByteStrings(flat, starts, keys.lengths, keys.width)
+    return ByteStrings(flat, starts, keys.lengths, keys.width, stride=width)
 
 
 def check_types(values: ByteStrings) -> U8:
     """The type bytes of write records; DamagedRecordError names one whose type is unknown."""
     if not values.lengths.all():
         raise DamagedRecordError.of(values, int(values.lengths.argmin()))
-    types = values.data[values.starts]
+    types = values.data.take(values.starts)
     known = np.zeros(len(types), np.bool_)
     # Comparing bytes takes a tenth of the time of looking them up.
     for known_type in WRITE_TYPES:
@@ -125,20 +120,20 @@ class Records(Struct):
         ends = starts + values.lengths
         if int(ends.max(initial=0)) + _SLACK > len(data):
             data = np.concatenate((data, np.zeros(_SLACK, np.uint8)))
-        rest, is_bad = _behind_varints(data, starts + 1, ends)
-        at = np.where(is_bad, 0, rest)
-        lengths = data[at + 1].astype(np.int64)
+        varints = starts + 1
+        head = gather(data, varints, _SLACK)
+        if _are_usual(head):
+            rest, is_bad = varints + _USUAL_VARINT, values.lengths <= _USUAL_VARINT
+            flags, sizes = head[:, _USUAL_VARINT], head[:, _USUAL_VARINT + 1]
+        else:
+            rest, is_bad = _behind_varints(data, varints, ends)
+            flags, sizes = data.take(rest), data.take(rest + 1)
         # Most records have a short value here, or nothing, and end with that.
-        is_short = (data[at] == ord("v")) & (ends - rest >= 2)
-        behind = np.where(is_short, rest + 2 + lengths, rest)
-        records = cls(
-            data,
-            types,
-            starts + 1,
-            rest + 2,
-            np.where(is_short, lengths, -1),
-            np.zeros(len(starts), np.uint64),
-        )
+        short_starts = rest + 2
+        is_short = (flags == ord("v")) & (short_starts <= ends)
+        field_sizes = (sizes.astype(np.int16) + 2) * is_short
+        behind, lengths = rest + field_sizes, (field_sizes - is_short - 1).astype(np.int64)
+        records = cls(data, types, varints, short_starts, lengths, np.zeros(len(starts), np.uint64))
         if (behind != ends).any():
             is_bad |= behind > ends
             index = np.flatnonzero((behind < ends) & ~is_bad)
@@ -192,6 +187,13 @@ class Records(Struct):
     def start_ts(self, index: I64) -> U64:
         """The start timestamps of some records."""
         raw = gather(self.data, self.varints[index], _MAX_VARINT)
+        if _are_usual(raw):
+            # Groups of 7 bits are moved together: to 14, to 28, to 56.
+            bits: U64 = raw[:, :8].view("<u8")[:, 0] & ~_CONTINUED
+            for gap, lower in _HALVES:
+                bits = bits & lower | (bits & ~lower) >> gap
+            bits |= raw[:, 8].astype(np.uint64) << np.uint64(56)
+            return bits
         continued = raw >= 0x80
         used = np.ones_like(continued)
         used[:, 1:] = np.logical_and.accumulate(continued[:, :-1], axis=1)
@@ -200,13 +202,14 @@ class Records(Struct):
         return result
 
 
+def _are_usual(rows: U8) -> bool:
+    """Whether all rows begin with a varint of nine bytes."""
+    eight = np.bitwise_and.reduce(rows[:, :8].view("<u8")[:, 0])
+    return bool(eight & _CONTINUED == _CONTINUED and rows[:, 8].max(initial=0) < 0x80)
+
+
 def _behind_varints(data: U8, starts: I64, ends: I64) -> tuple[I64, Mask]:
     """The positions behind varints of 64 bits, and which are cut short or too long."""
-    eight = np.ndarray((len(data) - 7,), "<u8", data, 0, (1,))[starts]
-    usual = (eight & _CONTINUED == _CONTINUED) & (data[starts + 8] < 0x80)
-    if usual.all():
-        behind = starts + _USUAL_VARINT
-        return behind, behind > ends
     raw = gather(data, starts, _MAX_VARINT)
     continued = raw >= 0x80
     last = np.argmin(continued, axis=1)

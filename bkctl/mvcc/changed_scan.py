@@ -23,9 +23,8 @@ from bkctl.store.database import Database
 
 _ANY_TIME = 1
 _ENOUGH = 4096
-# Of the table in which keys are looked up by their numbers.
-_FEWEST_BITS = 16
-_SHIFTS = (0, 16, 32, 44)
+# The table in which keys are looked up by their numbers has four to eight places for each.
+_SPARE_BITS = 2
 
 
 class ChangedScanner(EntryScanner):
@@ -123,7 +122,7 @@ class Form(Struct, frozen=True):
 
 
 WRITES = Form(
-    lambda values: values.data[values.starts] == PUT,
+    lambda values: values.data.take(values.starts) == PUT,
     lambda ts: bytes([DELETE]) + encode_uvarint(ts),
 )
 RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02")
@@ -161,11 +160,11 @@ class ChangedRecords:
         Of some keys, the chain has `deleted` versions, by user key.
         """
         rows, others = _apart(ours, theirs)
-        shown = dict(zip(ours.strings.take(rows).tolist(), rows.tolist(), strict=True))
+        shown = dict(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
         known = set(theirs.strings.take(others).tolist())
         new = shown.keys() - known
         changed = {key[:-TS_SIZE]: key for key in new}
-        found = [(key, values[shown[key]]) for key in new]
+        found = [(key, shown[key]) for key in new]
         replaced = {key: deleted[key] for key in deleted.keys() & changed.keys()}
         for key in known - shown.keys():
             user_key, ts = key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])
@@ -199,33 +198,40 @@ class _Keys(Struct):
 
 
 def _apart(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
-    """The rows of all keys that only one side has; where that is not plain, of all keys."""
-    rows, others = _missing(ours, theirs), _missing(theirs, ours)
-    left = np.ones(len(ours.numbers), np.bool_), np.ones(len(theirs.numbers), np.bool_)
-    left[0][rows] = left[1][others] = False
-    same = ours.strings.take(left[0]), theirs.strings.take(left[1])
-    if np.array_equal(same[0].lengths, same[1].lengths) and np.array_equal(
-        same[0].side_by_side(), same[1].side_by_side()
-    ):
-        return rows, others
-    return np.arange(len(left[0])), np.arange(len(left[1]))
+    """The rows of all keys that only one side has, and of few more.
 
-
-def _missing(keys: _Keys, others: _Keys) -> I64:
-    """The rows of keys that are not among others, and of hardly any more.
-
-    Others lie in a table, at places that their numbers tell, and hide each other at times: so it is
-    filled anew by other digits.
+    Numbers only suggest which keys both have: those are compared, and should any differ, all rows
+    are given.
     """
-    bits = max(_FEWEST_BITS, len(others.numbers).bit_length() + 3)
-    table = np.zeros(1 << bits, np.uint64)
-    mask = np.uint64(len(table) - 1)
-    rows = np.arange(len(keys.numbers))
-    for shift in _SHIFTS:
-        table[others.numbers >> shift & mask] = others.numbers
-        wanted = keys.numbers[rows]
-        rows = rows[table[wanted >> shift & mask] != wanted]
-    return rows
+    count, other_count = len(ours.numbers), len(theirs.numbers)
+    if count and other_count:
+        places = _places(ours.numbers, theirs.numbers)
+        rows = np.flatnonzero(places >= 0)
+        others = places.take(rows)
+        if ours.strings.take(rows).equals(theirs.strings.take(others)):
+            is_left = np.ones(other_count, np.bool_)
+            is_left[others] = False
+            return np.flatnonzero(places < 0), np.flatnonzero(is_left)
+    return np.arange(count), np.arange(other_count)
+
+
+def _places(numbers: U64, others: U64) -> I64:
+    """Where each number is among others: -1 if it is not, and for very few that are.
+
+    Others lie in a table, at places that their first bits tell, and hide each other at times. Both
+    are in one order, so what is hidden is likely to be next to where its neighbour is.
+    """
+    bits = len(others).bit_length() + _SPARE_BITS
+    shift, table = np.uint64(64 - bits), np.zeros(1 << bits, np.int32)
+    table[(others >> shift).view(np.int64)] = np.arange(len(others), dtype=np.int32)
+    places: I64 = table.take((numbers >> shift).view(np.int64)).astype(np.int64)
+    missed = np.flatnonzero(others.take(places) != numbers)
+    for step in (1, -1, 1):
+        guesses = (places.take(missed - step, mode="clip") + step) % len(others)
+        places[missed] = guesses
+        missed = missed[others.take(guesses) != numbers.take(missed)]
+    places[missed] = -1
+    return places
 
 
 class _Ours:
@@ -277,9 +283,10 @@ class _Theirs:
         is_new = Keys.read(keys, self.reached).is_new
         # Of each key the newest version counts, and is shown if it is a put.
         is_put = self._form.is_put(values)
-        shown = keys.take(is_new & is_put)
+        is_shown = is_new & is_put
+        shown = keys if is_shown.all() else keys.thinned(np.flatnonzero(is_shown)).packed()
         self._keys = _Keys(shown, self._sum.numbers(shown))
-        self._deleted = keys.take(is_new & ~is_put).tolist()
+        self._deleted = keys.take(np.flatnonzero(is_new & ~is_put)).tolist()
         self.reached = keys[len(keys) - 1][:-TS_SIZE]
         return self.fill()
 

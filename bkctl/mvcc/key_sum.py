@@ -36,14 +36,15 @@ class KeySum:
         if not len(keys):
             return np.empty(0, np.uint64)
         start, step = self._seeds[:2]
-        state: U64 = keys.lengths.astype(np.uint64) * start
+        # One number stands for all keys as long as they are alike.
+        state: U64 = keys.lengths[: 1 if keys.width else None].astype(np.uint64) * start
         for number, column in enumerate(_columns(keys)):
             mixed = state ^ column
             mixed *= step
             mixed ^= mixed >> np.uint64(32)
             # Zeros behind a shorter key are none of its own: it counts the same in any batch.
             state = mixed if keys.width else np.where(keys.lengths > 8 * number, mixed, state)
-        return state
+        return np.broadcast_to(state, len(keys))
 
     def add_numbers(self, numbers: U64) -> None:
         """Count keys by their numbers; see `add`."""
@@ -60,12 +61,17 @@ class KeySum:
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:
-    """The keys, eight bytes of each at a time, with zeros behind the shorter ones."""
+    """The keys, eight bytes of each at a time, with zeros behind the shorter ones.
+
+    What all are known to begin with is given once.
+    """
     rows = keys.padded()
-    width = rows.shape[1]
-    for start in range(0, width - width % 8, 8):
-        yield rows[:, start : start + 8].view("<u8").ravel()
+    width, alike = rows.shape[1], 0
+    if keys.width and keys.common is not None:
+        alike = int(keys.common[1:].min(initial=width))
+    if 0 < width < 8:
+        rows, width = np.pad(rows, ((0, 0), (0, 8 - width))), 8
+    for stop in range(8, width + 1, 8):
+        yield rows[: 1 if stop <= alike else None, stop - 8 : stop].view("<u8")[:, 0]
     if width % 8:
-        rest = np.zeros((len(rows), 8), np.uint8)
-        rest[:, : width % 8] = rows[:, width - width % 8 :]
-        yield rest.view("<u8").ravel()
+        yield rows[:, -8:].view("<u8")[:, 0] >> np.uint64(64 - 8 * (width % 8))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries import Segment
 from bkctl.mvcc.keys import about
@@ -24,7 +24,9 @@ _BARREN_CHUNKS = 2
 # So many values have to be seen, and so many of them a wanted one, to call the wanted ones few.
 _SAMPLE = 1024
 _FEW = 4
-_LOOKUP_BYTES = 2 << 20
+_LOOKUP_BYTES = 4 << 20
+# Shorter values are kept in write records.
+_LEAST_SIZE = 256
 _NO_VALUES = ByteStrings.of(())
 
 
@@ -34,10 +36,15 @@ class LongValues:
     def __init__(self, database: Database, upper: bytes) -> None:
         self._database, self._upper = database, upper
         self._scan: ColumnScan | None = None
-        self._keys, self._stored = ByteStrings.of(()), StoredValues(ByteStrings.of(()))
+        self._keys, self._stored = _NO_VALUES, StoredValues(_NO_VALUES)
         self._last = b""
         self._seen = self._wanted = 0
         self._can_look_up = True
+        self._usual_size = 0
+
+    def count_in(self, size: int) -> int:
+        """How many values like those fetched last come to `size` bytes; none before the first."""
+        return size // self._usual_size if self._usual_size else 0
 
     def fetch(self, keys: ByteStrings) -> Iterator[tuple[ByteStrings, ByteStrings]]:
         """Yield (keys, values) in order, in chunks of some MiB or one value.
@@ -78,6 +85,7 @@ class LongValues:
             is_whole = stop - start == len(segment)
             yield segment if is_whole else segment.slice(start, stop), values
             start = stop
+            del values  # or they are kept while the next are read
 
     def _are_few(self) -> bool:
         """Whether few of the values that were scanned were wanted."""
@@ -94,6 +102,7 @@ class LongValues:
             except CorruptionError as e:
                 raise self._at_first(keys, stored) or e from None
             count = len(values)
+            self._usual_size = max(_LEAST_SIZE, int(values.lengths.sum()) // count)
             yield keys.slice(0, count), values
             keys, stored = keys.slice(count, len(keys)), stored.slice(count, len(stored))
 
@@ -132,6 +141,8 @@ class LongValues:
             self._scan = self._database.scan_columns("default", key, self._upper)
         elif far:
             self._scan.seek(key)
+        # What is used up makes room for it.
+        self._keys, self._stored = _NO_VALUES, StoredValues(_NO_VALUES)
         read = self._scan.take_stored()
         if read is None:
             raise _missing(key)
@@ -149,11 +160,9 @@ def _count_upto(keys: ByteStrings, bound: bytes) -> int:
 def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
     """The positions of `wanted` in `keys`, both ascending; CorruptionError for one not there."""
     count = len(wanted)
-    if count <= len(keys):
+    if wanted.equals(keys.slice(0, count)):
         # Mostly the keys are the same, one for one.
-        same = _same(wanted, keys.slice(0, count))
-        if same.all():
-            return np.arange(count)
+        return np.arange(count)
     if wanted.width and wanted.width == keys.width:
         return _find_sorted(wanted, keys)
     places = {key: i for i, key in enumerate(keys.tolist())}
@@ -172,13 +181,6 @@ def _find_sorted(wanted: ByteStrings, keys: ByteStrings) -> I64:
     if not found.all():
         raise _missing(wanted[int(found.argmin())])
     return index
-
-
-def _same(left: ByteStrings, right: ByteStrings) -> Mask:
-    if left.width is None or left.width != right.width or not left.width:
-        return np.array([a == b for a, b in zip(left.tolist(), right.tolist(), strict=True)])
-    same: Mask = left.scalars() == right.scalars()
-    return same
 
 
 def _missing(key: bytes) -> CorruptionError:

@@ -28,6 +28,8 @@ from bkctl.sst.choice import Suffixes
 from bkctl.store.database import Database
 
 _LOCKS_AT_A_TIME = 1024
+# Between batches a scan can be stopped, and tells how far it is.
+_LONG_BATCH_BYTES = 16 << 20
 
 
 class Writes(Protocol):
@@ -120,8 +122,9 @@ class EntryScanner:
         """The next batch, or None at the end; raises CorruptionError, never ends early.
 
         A batch has 1,024 entries (the last one fewer), or so many times 1,024 that all but the
-        last 1,024 of them count for less than `room` bytes, or more, which all do. A data key
-        `until` is an end, too, behind which later calls go on.
+        last 1,024 of them count for less than `room` bytes, or more, which all do. Long values
+        count for what those before them did. A data key `until` is an end, too, behind which later
+        calls go on.
         """
         while self._pending_size < BATCH_LIMIT and (until is None or self._user_key < until):
             # Those few are all that is left of the last read: its memory is for the next one.
@@ -153,8 +156,11 @@ class EntryScanner:
 
     def _batch_size(self, room: int) -> int:
         whole = self._pending_size // BATCH_LIMIT
-        if whole < 2 or any(len(segment.default_keys) for segment in self._pending):
+        if whole < 2:
             return BATCH_LIMIT
+        if any(len(segment.default_keys) for segment in self._pending):
+            expected = self.long_values.count_in(min(room, _LONG_BATCH_BYTES))
+            return BATCH_LIMIT * max(1, min(whole, expected // BATCH_LIMIT))
         columns = [each for one in self._pending for each in (one.keys, one.short_values)]
         if sum(int(column.lengths.sum()) for column in columns) < room:
             return self._pending_size
@@ -188,26 +194,30 @@ class EntryScanner:
         wanted = visible & (read.commit_ts > np.uint64(self._start_ts))
         undecided = self._undecided(read.is_new, decides)
         candidates = np.flatnonzero(wanted & undecided)
+        # Where all are meant, as in most of a store, nothing is picked.
+        among = slice(None) if len(candidates) == len(keys) else candidates
         try:
-            records = Records.read(values.take(candidates), types[candidates])
+            records = Records.read(values.take(among), types[among])
         except DamagedRecordError as e:
             raise _at_key(e, keys, int(candidates[e.row])) from None
         is_emitted = records.types == PUT
         if self._deletes_after is not None:
-            is_recent = read.commit_ts[candidates] > np.uint64(self._deletes_after)
+            is_recent = read.commit_ts[among] > np.uint64(self._deletes_after)
             is_emitted |= (records.types == DELETE) & is_recent
-        fenced = (records.fences != 0) & (records.fences <= np.uint64(self._end_ts))
-        if fenced.any():
+        if records.fences.max(initial=0):
+            fenced = (records.fences != 0) & (records.fences <= np.uint64(self._end_ts))
             decides[candidates[fenced]] = True
             undecided = self._undecided(read.is_new, decides)
             is_emitted &= ~fenced
-        rows = np.flatnonzero(is_emitted & (decides & undecided)[candidates])
+        rows = np.flatnonzero(is_emitted & (decides & undecided)[among])
         self._go_on(keys, read.is_new, decides)
         return self._segment(keys, values, candidates, records, rows) if len(rows) else None
 
     def _undecided(self, is_new: Mask, decides: Mask) -> Mask:
         """Which versions have none before them, of their key, that decides it."""
         is_behind = np.concatenate(([self._decided], decides[:-1]))
+        if (is_new | is_behind).all():
+            return is_new
         # What came last before each: that its key began (even numbers), or was decided (odd ones).
         events = np.arange(0, 2 * len(decides), 2, dtype=np.int32)
         events *= is_new | is_behind
@@ -219,9 +229,9 @@ class EntryScanner:
     def _go_on(self, keys: ByteStrings, is_new: Mask, decides: Mask) -> None:
         """Remember the last key of a read, and whether it is decided."""
         self._user_key = keys[len(keys) - 1][:-TS_SIZE]
-        starts = np.flatnonzero(is_new)
-        if len(starts):
-            self._decided = bool(decides[starts[-1] :].any())
+        start = is_new.tobytes().rfind(1)
+        if start >= 0:
+            self._decided = bool(decides[start:].any())
         else:
             self._decided = self._decided or bool(decides.any())
 
@@ -229,18 +239,19 @@ class EntryScanner:
     def _segment(
         keys: ByteStrings, values: ByteStrings, candidates: I64, records: Records, rows: I64
     ) -> Segment:
-        index = candidates[rows]
-        if len(index) < len(keys):
+        among = slice(None) if len(rows) == len(candidates) else rows
+        if len(rows) < len(keys):
+            index = candidates[among]
             keys, values = keys.thinned(index).packed(), values.thinned(index)
-        lengths = records.short_lengths[rows]
-        lengths[records.types[rows] == DELETE] = 0
+        lengths = records.short_lengths[among]
+        lengths[records.types[among] == DELETE] = 0
         is_long = lengths < 0
         long_rows = np.flatnonzero(is_long)
         default_keys = keys.take(long_rows)
         if len(long_rows):
             default_keys = with_timestamps(default_keys, records.start_ts(rows[long_rows]))
             lengths[long_rows] = 0
-        short_values = ByteStrings(records.data, records.short_starts[rows], lengths)
+        short_values = ByteStrings(records.data, records.short_starts[among], lengths)
         return Segment(keys, values, short_values, is_long, default_keys)
 
 

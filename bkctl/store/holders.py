@@ -22,6 +22,8 @@ SIZE = 16
 # Less is read as quickly as it is looked at.
 _WORTH_IT = 1 << 20
 _FEW_BLOCKS = 2
+# Of more, all count: to look into each would take as long as to read the range.
+_MANY_FILES = 64
 
 
 def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
@@ -36,11 +38,9 @@ def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> b
         reaching = [file for run in tables.runs(family, lower, upper) for file in run.files]
         if sum(_stored_bytes(tables.open(file), lower, upper) for file in reaching) < _WORTH_IT:
             return b""
-        identities = sorted(
-            table.identity
-            for file in reaching
-            if _has_records(table := tables.open(file), file, lower, upper)
-        )
+        if len(reaching) <= _MANY_FILES:
+            reaching = [f for f in reaching if _has_records(tables.open(f), f, lower, upper)]
+        identities = sorted(tables.open(file).identity for file in reaching)
     except (UnreadableError, CorruptionError, StorageError, OSError):
         return b""  # whoever reads the records will say what is wrong
     return blake2b(b"".join(identities), digest_size=SIZE).digest()

@@ -35,10 +35,9 @@ from bkctl.store.titan.stored import StoredValues
 
 SCAN_CHUNK = 1 << 20
 SEEK_CHUNK = 64 << 10
-# What a window reads: 2 MiB of few runs, 512 KiB of each where there are more, 4 MiB of many.
-_MAX_CHUNK = 2 << 20
-_FAIR_CHUNK = 512 << 10
-_ALL_CHUNKS = 4 << 20
+# Each window costs a millisecond or two, whatever its size; each record in it some hundred bytes.
+_MAX_CHUNK = 4 << 20
+_MAX_RECORDS = 32_000
 _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
 _DELETION, _VALUE, _SINGLE_DELETION = 0, 1, 7
 # To how many records one more is put by looking up its place.
@@ -73,9 +72,7 @@ class MergedScan:
             Cursor(tables, run, lower, upper, reused_codec)
             for run in tables.runs(family, lower, upper)
         ]
-        count = len(self._cursors)
-        self._limit = max(_MAX_CHUNK, min(_FAIR_CHUNK * count, _ALL_CHUNKS))
-        self._wanted = min(first * count, self._limit)
+        self._wanted = min(first * len(self._cursors), _MAX_CHUNK)
         # Records at hand that others may come before, and up to where all were given.
         self._rest: Columns | None = None
         self._passed: Position | None = None
@@ -105,16 +102,22 @@ class MergedScan:
     def _window(self) -> Columns | None:
         """The next records of all runs in order; None where there are none up to its end."""
         self._read()
+        size = sum(cursor.size for cursor in self._cursors)
         in_order, mixed = decoded(self._cursors, self._suffixes)
+        self._wanted = min(4 * self._wanted, _MAX_CHUNK)
+        if count := sum(map(len, (*in_order, *mixed))):
+            self._wanted = min(self._wanted, size * _MAX_RECORDS // count)
         self._cursors = [cursor for cursor in self._cursors if cursor.goes_on]
         if self._rest is not None:
             (mixed or in_order).append(self._rest)
             self._rest = None
         if mixed:
             in_order.append(_sorted(mixed))
+            mixed.clear()
         if not in_order:
             return None
         merged = merge(in_order)
+        in_order.clear()
         if self._cursors:
             merged = self._cut(merged, min(cursor.reached for cursor in self._cursors))
         if not len(merged):
@@ -136,7 +139,6 @@ class MergedScan:
     def _read(self) -> None:
         """Read a window's blocks: the run that is behind goes on until another is."""
         left = self._wanted
-        self._wanted = min(2 * self._wanted, self._limit)
         behind = [(cursor.reached, number) for number, cursor in enumerate(self._cursors)]
         heapq.heapify(behind)
         # All runs have to be begun: nothing is known of the others.
@@ -215,7 +217,7 @@ def _sorted(pieces: Sequence[Columns]) -> Columns:
     values = ByteStrings.joined([piece.values for piece in pieces])
     order, is_distinct = _order(rows, width)
     # Moved into order, as they will be gone through more than once.
-    in_order, stride = as_scalars(rows, "V")[order].view(np.uint8), rows.shape[1]
+    in_order, stride = rows.take(order, axis=0).ravel(), rows.shape[1]
     starts = np.arange(total) * stride
     keys_in_order = ByteStrings(in_order, starts, lengths[order], stride=stride)
     values = values.take(order)
@@ -283,11 +285,11 @@ def _put_among(many: Columns, few: Columns) -> Columns | None:
     places = at + np.arange(len(few))
     left = np.ones(total, np.bool_)
     left[places] = False
+    order = np.empty(total, np.int64)
+    order[left], order[places] = np.arange(len(many)), np.arange(len(many), total)
 
     def put(of_many: npt.NDArray[Any], of_few: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        column = np.empty(total, of_many.dtype)
-        column[left], column[places] = of_many, of_few
-        return column
+        return np.concatenate((of_many, of_few)).take(order)
 
     data = put(keys.view(f"V{width}"), few_keys.view(f"V{width}")).view(np.uint8)
     in_order = ByteStrings(
@@ -297,9 +299,7 @@ def _put_among(many: Columns, few: Columns) -> Columns | None:
         in_order.common = put(many.keys.common, np.zeros(len(few), np.int64))
         _compare_anew(in_order, places)
     values = ByteStrings.joined([many.values, few.values])
-    starts = put(values.starts[: len(many)], values.starts[len(many) :])
-    lengths = put(values.lengths[: len(many)], values.lengths[len(many) :])
-    in_order_too = ByteStrings(values.data, starts, lengths, values.width)
+    in_order_too = values.take(order)
     if many.values.blocks is not None or few.values.blocks is not None:
         all_places = np.concatenate((np.flatnonzero(left), places))
         in_order_too.blocks = _blocks_among([many, few], all_places)

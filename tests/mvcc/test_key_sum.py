@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.key_sum import SIZE, KeySum
 from bkctl.mvcc.keys import versioned_key
+from bkctl.sst.columns import decode_blocks
+from tests.sst.test_columns import block_of
 
 key_sets = st.sets(
     st.builds(versioned_key, st.binary(max_size=20), st.integers(1, 2**64 - 1)), max_size=12
@@ -79,3 +82,17 @@ def test_zeros_behind_a_key_count() -> None:
 def test_a_secret_gives_other_sums() -> None:
     keys = [versioned_key(b"a", 5)]
     assert len({sum_of(keys, secret=secret) for secret in (b"", b"1" * 32, b"2" * 64)}) == 3
+
+
+@pytest.mark.parametrize(
+    ("keys", "stored"),
+    [
+        ([b"abc", b"abd"], "374873ef1561fd6ed15f6293c1ace9f1"),
+        ([b"k" * 35 + bytes([last]) for last in range(9)], "4ae37034aef326204202d219ad88ffa1"),
+        ([b"k" * size for size in range(20)], "ba877b1a7b8e513a076d797fdd64d91a"),
+    ],
+)
+def test_sums_are_those_that_reports_have_however_keys_were_read(keys, stored):
+    total = KeySum()
+    total.add(decode_blocks([block_of([(key, 1, 1, b"") for key in keys], 4)]).keys)
+    assert total.digest().hex() == sum_of(keys).hex() == stored

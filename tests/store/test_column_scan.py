@@ -119,7 +119,6 @@ def chunk_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(column_scan, "SCAN_CHUNK", request.param)
     monkeypatch.setattr(column_scan, "SEEK_CHUNK", request.param)
     monkeypatch.setattr(merge, "_MAX_CHUNK", request.param)
-    monkeypatch.setattr(merge, "_FAIR_CHUNK", request.param)
     return int(request.param)
 
 

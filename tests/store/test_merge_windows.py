@@ -132,7 +132,7 @@ def scanned(tables: Tables, lower: bytes, upper: bytes, first: int) -> list[tupl
 def choose_windows(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> int:
     """Set how much is read at a time, from single blocks to all; returns the first window's."""
     size = rng.choice([1, 50, 400, 3000, 1 << 20])
-    for name in ("_MAX_CHUNK", "_FAIR_CHUNK", "_ALL_CHUNKS"):
+    for name in ("_MAX_CHUNK", "_MAX_RECORDS"):
         monkeypatch.setattr(merge, name, max(1, size // rng.choice([1, 1, 4])))
     monkeypatch.setattr(cursor, "_SMALL", rng.choice([1, 300, 1 << 20]))
     monkeypatch.setattr(cursor, "_USUAL_RATIO", rng.choice([0.1, 2.0, 30.0]))
@@ -174,16 +174,20 @@ def test_a_run_out_of_order_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         tables.close()
 
 
-def test_a_window_has_as_much_as_is_wanted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("bound", "most", "first"), [("_MAX_CHUNK", 100_000, 1 << 20), ("_MAX_RECORDS", 850, 1000)]
+)
+def test_a_window_has_as_much_as_is_wanted(
+    bound, most, first, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = random.Random(1)
     tables = MadeTables(tmp_path)
     sizes = []
     for number in range(30):
         run = [(b"row%06d" % i, i + 1, VALUE, b"v" * 100) for i in range(number, 30000, 30)]
         tables.add(0, [run[i : i + 10] for i in range(0, len(run), 10)], rng)
-    monkeypatch.setattr(merge, "_MAX_CHUNK", 100_000)
-    monkeypatch.setattr(merge, "_ALL_CHUNKS", 100_000)
-    scan = MergedScan(tables, "write", b"", END, 1 << 20)
+    monkeypatch.setattr(merge, bound, most)
+    scan = MergedScan(tables, "write", b"", END, first)
     while (read := scan.take()) is not None:
         sizes.append(int(read[1].strings.lengths.sum()))
     tables.close()
