@@ -3,6 +3,7 @@
 Worker processes import this module again, so it imports nothing but what is built in.
 """
 
+import atexit
 import gc
 import os
 import sys
@@ -34,5 +35,28 @@ def main() -> None:
             processes.end_all()
 
 
+def program() -> None:
+    """Run it as all that a process does: Python is spared taking 500 modules apart at the end."""
+    codes: list[int] = []
+    # What is registered first runs last, and all threads have ended by then.
+    atexit.register(_leave, codes)
+    try:
+        main()
+    except SystemExit as e:
+        if isinstance(e.code, int):
+            codes.append(e.code)
+        raise
+
+
+def _leave(codes: list[int]) -> None:
+    try:
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            stream.flush()
+    except (OSError, ValueError):
+        return  # Python's own end tells of it
+    if codes:
+        os._exit(codes[0])
+
+
 if __name__ == "__main__":
-    main()
+    program()
