@@ -20,6 +20,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 MIN_PART_SIZE = 64 << 20
 _PARTS_PER_JOB = 8
+_LAST_PARTS_PER_JOB = 4
 
 
 def balance(
@@ -41,9 +42,13 @@ def balance(
     inside = list(map(sizes.of, ranges))
     share = max(min_part_size, sum(inside) // (jobs * _PARTS_PER_JOB))
     parts: list[BackupRange] = []
+    left = sum(inside)
     for brange, size in zip(ranges, inside, strict=True):
+        # Towards the end they get smaller: while one worker is at the last, the others wait.
+        own_share = min(share, max(min_part_size, left // (jobs * _LAST_PARTS_PER_JOB)))
+        left -= size
         # What a hash is of cannot be cut without losing it.
-        count = 1 if brange.content else size // share
+        count = 1 if brange.content else size // own_share
         parts += _split(brange, sizes, size / count) if count > 1 else [brange]
     return parts
 

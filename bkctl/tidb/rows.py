@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from bkctl.codec.strings import I64, ByteStrings, gather
+from bkctl.codec.strings import I64, ByteStrings, distinct, gather
 from bkctl.tidb.cells import SLACK, Cells, DamagedRowError
 from bkctl.tidb.datums import read_datum
 from bkctl.tidb.new_rows import NewRows
@@ -75,7 +75,7 @@ def _alike(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
     heads = gather(some.data, some.starts, _HEAD)
     counts = heads[:, 2:].copy().view("<u2").astype(np.int64)
     kinds = np.frexp(counts.sum(axis=1))[1] * 2 + (heads[:, 1] & _LARGE)
-    for kind in np.unique(kinds).tolist():
+    for kind in distinct(kinds)[0].tolist():
         own = np.flatnonzero(kinds == kind)
         with _placed(places[own]):
             yield places[own], NewRows(some.take(own), counts[own], is_large=bool(kind & _LARGE))
