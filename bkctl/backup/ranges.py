@@ -19,7 +19,7 @@ from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask, RangeOutput
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.batch import timestamps_of
-from bkctl.mvcc.changed_scan import ChangedScanner
+from bkctl.mvcc.changed_scan import ChangedScanner, OtherPastError
 from bkctl.mvcc.decide import Decider
 from bkctl.mvcc.key_sum import SIZE as KEY_SUM_SIZE
 from bkctl.mvcc.key_sum import KeySum
@@ -27,11 +27,42 @@ from bkctl.mvcc.lock import DecidedLock
 from bkctl.mvcc.scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.chain_records import ChainRecords
+from bkctl.storage.base import Storage
 from bkctl.store.database import Database
 from bkctl.store.holders import holders_of
 
+# Garbage is taken out of some parts of a store and not of others: the past counts only so long.
+_MOST_CREDIT = 4
+_CREDIT_WITHOUT_TRYING = 1 / 32
+
 Advance = Callable[[int, int], None]
 """Called before each batch with the range's records and plain bytes so far; raises to cancel."""
+
+
+class BaseChain:
+    """What a worker compares ranges with: the records of a chain, opened when they are needed.
+
+    A range is held against the sum of its keys first, and read twice if that fails. So `credit`
+    goes up and down with the ranges that sums did and did not do for: below 0, none is tried.
+    """
+
+    def __init__(self, storage: Storage, task: BackupTask) -> None:
+        self._storage, self._task = storage, task
+        self._records: ChainRecords | None = None
+        self.credit = 0.0
+
+    def records(self) -> ChainRecords:
+        """Raises as `ChainRecords` does."""
+        if self._records is None:
+            task = self._task
+            family = task.family if task.is_raw else "write"
+            self._records = ChainRecords(self._storage, task.base, family, task.cipher)
+        return self._records
+
+    def close(self) -> None:
+        """Close all files."""
+        if self._records is not None:
+            self._records.close()
 
 
 class Ranges:
@@ -41,7 +72,7 @@ class Ranges:
         self,
         task: BackupTask,
         numbered: Sequence[tuple[int, BackupRange]],
-        open_base: Callable[[], ChainRecords],
+        open_base: Callable[[], BaseChain],
     ) -> None:
         """`open_base` gives what ranges are compared with."""
         self._task, self._open_base = task, open_base
@@ -77,7 +108,7 @@ class Ranges:
             if written is not None:
                 return written
             pending, newest_ts = raw_ranges.backup_raw(
-                task, brange, database, saver, advance, self._open_base
+                task, brange, database, saver, advance, self._open_base().records
             )
             self.newest_ts = max(self.newest_ts, newest_ts)
             return pending
@@ -93,12 +124,24 @@ class Ranges:
                 # What is wrong may lie in a range behind this one, which its own scan does not see.
                 files.discard()
                 self._shared, self._stop = None, place + 1
-        scanner = self._scanner(place, place + 1, database)
-        locks = scanner.check_locks(decider)
-        if decided is not None:
-            decided += locks
-        files = self._files_of(place, saver)
-        return self._fill(files, scanner, brange, database, advance)
+
+        def alone(key_sum: bytes = b"") -> list[PendingFile]:
+            scanner = self._scanner(place, place + 1, database, key_sum)
+            locks = scanner.check_locks(decider)
+            files = self._files_of(place, saver)
+            try:
+                pending = self._fill(files, scanner, brange, database, advance)
+            except OtherPastError:
+                files.discard()
+                base.credit = min(base.credit, _MOST_CREDIT) - 1
+                return alone()
+            base.credit += 1 if key_sum else _CREDIT_WITHOUT_TRYING
+            if decided is not None:
+                decided.extend(locks)
+            return pending
+
+        base = self._open_base()
+        return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
 
     def _files_of(self, place: int, saver: Saver) -> RangeOutput:
         task, brange = self._task, self._ranges[place]
@@ -189,14 +232,15 @@ class Ranges:
         self._shared = self._scanner(place, stop, database) if is_shared else None
         self._stop = max(stop, place + 1)
 
-    def _scanner(self, place: int, stop: int, database: Database) -> EntryScanner:
+    def _scanner(
+        self, place: int, stop: int, database: Database, key_sum: bytes = b""
+    ) -> EntryScanner:
         first, last = self._ranges[place], self._ranges[stop - 1]
         start_ts, end_ts = self._task.start_ts, self._task.end_ts
         bounds = first.data_start_key, last.data_end_key
         if first.is_compared:
-            base = self._open_base().scan(*bounds)
-            shown = KeySum(self._task.content_key)
-            return ChangedScanner(database, *bounds, start_ts, end_ts, base, shown)
+            base = key_sum or self._open_base().records().scan(*bounds)
+            return ChangedScanner(database, *bounds, start_ts, end_ts, base, self._task.content_key)
         return EntryScanner(database, *bounds, 0 if first.takes_all else start_ts, end_ts)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from bkctl.backup.ranges import Advance, Ranges
+from bkctl.backup.ranges import Advance, BaseChain, Ranges
 from bkctl.backup.routes import Routes
 from bkctl.backup.saver import Outcome, PendingFile, PendingRanges, Saver
 from bkctl.backup.task import (
@@ -35,7 +35,6 @@ from bkctl.process.shortage import what_failed
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.chain_records import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics
 from bkctl.storage.url import open_storage, writer_bucket
@@ -59,7 +58,7 @@ class _Opened:
         self._storage: Storage | None = None
         self._saver: Saver | None = None
         self._deciding: dict[int, Database] = {}
-        self._base: ChainRecords | None = None
+        self._base: BaseChain | None = None
         self.storage_metrics = Metrics()
 
     def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
@@ -67,7 +66,7 @@ class _Opened:
             self.close()
             self._storage = open_storage(task.storage, self.storage_metrics)
             self._saver = Saver(self._storage, task.name, writer_bucket(task.storage), task.seal)
-            self._task = task
+            self._task, self._base = task, BaseChain(self._storage, task)
         if view not in self._databases:
             # Ranges come sorted by the view: others are hardly asked for again.
             while len(self._databases) >= _MAX_VIEWS:
@@ -75,14 +74,9 @@ class _Opened:
             self._databases[view] = task.open_view(view)
         return self._databases[view], self._storage, self._saver
 
-    def base(self) -> ChainRecords:
+    def base(self) -> BaseChain:
         """What ranges of the task that was got last are compared with."""
-        assert self._task is not None
-        assert self._storage is not None
-        task = self._task
-        if self._base is None:
-            family = task.family if task.is_raw else "write"
-            self._base = ChainRecords(self._storage, task.base, family, task.cipher)
+        assert self._base is not None
         return self._base
 
     def decider(self, task: BackupTask) -> LockDecider | None:

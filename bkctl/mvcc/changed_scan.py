@@ -11,11 +11,12 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
-from bkctl.errors import CorruptionError, NoBaseError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, NoBaseError, StorageError
 from bkctl.mvcc.batch import Keys
 from bkctl.mvcc.decide import Decider
 from bkctl.mvcc.key_sum import KeySum
 from bkctl.mvcc.keys import TS_SIZE, decode_ts, encode_ts
+from bkctl.mvcc.picker import Decisions
 from bkctl.mvcc.raw import RawLayout, RawScanner, is_deletion
 from bkctl.mvcc.scan import EntryScanner
 from bkctl.mvcc.write import DELETE, PUT
@@ -27,8 +28,12 @@ _ENOUGH = 4096
 _SPARE_BITS = 2
 
 
+class OtherPastError(BkctlError):
+    """As of a chain's end a store shows something else than the chain: that has to be read."""
+
+
 class ChangedScanner(EntryScanner):
-    """Scans what a store shows at `end_ts`, and `chain`, which ended at `since`, does not."""
+    """Scans what a store shows at `end_ts`, and a chain that ended at `since` does not."""
 
     def __init__(
         self,
@@ -37,27 +42,72 @@ class ChangedScanner(EntryScanner):
         upper: bytes,
         since: int,
         end_ts: int,
-        chain: Records,
-        shown_keys: KeySum,
+        chain: Records | bytes,
+        secret: bytes,
     ) -> None:
-        """All keys that the store shows are counted into `shown_keys` on the way."""
+        """`chain` is its records, or only the sum of its keys: see `NewerRecords`.
+
+        All keys that the store shows are counted into `shown_keys` on the way. Sums have `secret`.
+        """
         super().__init__(database, lower, upper, _ANY_TIME, end_ts)
         self._shown = EntryScanner(database, lower, upper, 0, end_ts, deletes_after=since)
-        self.shown_keys = shown_keys
-        self._writes = ChangedRecords(self._shown.shown(), chain, WRITES, shown_keys)
+        self.shown_keys = KeySum(secret)
+        if isinstance(chain, bytes):
+            self._writes = NewerRecords(self._shown, since, chain, KeySum(secret), self.shown_keys)
+        else:
+            self._writes = ChangedRecords(self._shown.shown(), chain, WRITES, self.shown_keys)
 
     def count_decided(self, decider: Decider) -> None:
-        """See EntryScanner."""
         self._shown.count_decided(decider)
 
     @property
     def newest_ts(self) -> int:
-        """See EntryScanner."""
         return self._shown.newest_ts
 
-    @newest_ts.setter
-    def newest_ts(self, ts: int) -> None:
-        """What differs is seen there first."""
+
+class NewerRecords:
+    """A scan of what is shown and was committed after `since`, which proves that to be all.
+
+    Until garbage is taken out of its files, a store still shows what it did at `since`. If the keys
+    of then come to the sum that the chain has, nothing came or went but by commits since, and the
+    chain need not be read. That is known only at the end.
+    """
+
+    def __init__(
+        self, store: EntryScanner, since: int, known: bytes, then: KeySum, now: KeySum
+    ) -> None:
+        """The keys of puts that are shown at both times are counted into `then` and `now`."""
+        self._reads, self._since, self._known = store.reads(), np.uint64(since), known
+        self._past, self._present = Decisions(), store.picker
+        self._then, self._now = then, now
+
+    def take(self) -> tuple[ByteStrings, ByteStrings] | None:
+        """The next keys and records; OtherPastError in place of an end that proves nothing."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        while len(keys) < _ENOUGH and (read := next(self._reads, None)) is not None:
+            newer = self._newer(*read)
+            keys += read[0].take(newer).tolist()
+            values += read[1].take(newer).tolist()
+        if keys:
+            return ByteStrings.of(keys), ByteStrings.of(values)
+        # No delete tells of a key that a fence hides; so in the past, fences need no look.
+        if self._present.has_fenced or self._then.digest() != self._known:
+            raise OtherPastError("the store no longer shows what the base has")
+        return None
+
+    def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
+        """Count a read into both sums; which of its versions are shown, and newer."""
+        picked, numbers = self._present.look_at(keys, values), self._now.numbers(keys)
+        is_shown = np.zeros(len(keys), np.bool_)
+        is_shown[picked.candidates.take(picked.rows)] = True
+        is_put, is_old = picked.types == PUT, picked.keys.commit_ts <= self._since
+        decided = is_old & (is_put | (picked.types == DELETE))
+        was_shown = decided & self._past.undecided(picked.keys.is_new, decided)
+        self._past.go_on(picked.keys.is_new, decided)
+        self._then.add_numbers(numbers[was_shown & is_put])
+        self._now.add_numbers(numbers[is_shown & is_put])
+        return np.flatnonzero(is_shown & ~is_old)
 
 
 class ChangedRawScanner:

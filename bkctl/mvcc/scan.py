@@ -1,10 +1,7 @@
 """The entry scanner: what a snapshot at end_ts shows of a key range, in batches of 1,024 entries.
 
-For each user key, versions newest first: those after end_ts are skipped; a GC fence at or below
-end_ts, a Put or a Delete decides, and older versions no longer matter; Lock and Rollback records
-are passed over. A Put is emitted if it is newer than start_ts, a Delete too when incremental.
-
-What is read is looked at as columns (`bkctl.mvcc.batch`), some thousand versions at a time.
+It looks at locks, reads versions, has `bkctl.mvcc.picker` choose among them, and fetches long
+values beside them.
 """
 
 from __future__ import annotations
@@ -15,15 +12,14 @@ from typing import Protocol
 
 import numpy as np
 
-from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
-from bkctl.mvcc.batch import DamagedRecordError, Keys, Records, check_types, with_timestamps
 from bkctl.mvcc.decide import Decider, WithDecided, committed_records
 from bkctl.mvcc.entries import BATCH_LIMIT, EntryBatch, Segment
-from bkctl.mvcc.keys import MAX_TS, TS_SIZE, about, decode_data_key
+from bkctl.mvcc.keys import MAX_TS, decode_data_key
 from bkctl.mvcc.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.long_values import LongValues
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.picker import Picker
 from bkctl.sst.choice import Suffixes
 from bkctl.store.database import Database
 
@@ -52,12 +48,10 @@ class EntryScanner:
         deletes_after: int | None = None,
     ) -> None:
         """With `deletes_after`, deletes behind that time are shown whatever `start_ts` is."""
-        self._deletes_after = deletes_after
-        if deletes_after is None and start_ts > 0:
-            self._deletes_after = start_ts
+        self.picker = Picker(start_ts, end_ts, deletes_after)
         self._database = database
         self._lower, self._upper = lower, upper
-        self._start_ts, self._end_ts = start_ts, end_ts
+        self._end_ts = end_ts
         # Versions outside of the window are not shown, and hide none inside.
         window = None
         if 0 < start_ts < end_ts:
@@ -66,10 +60,12 @@ class EntryScanner:
         self.long_values = LongValues(database, upper)
         self._pending: list[Segment] = []
         self._pending_size = 0
-        self._user_key = b""
-        self._decided = False
         self.versions = 0
-        self.newest_ts = 0
+
+    @property
+    def newest_ts(self) -> int:
+        """The newest commit that was read so far, of whatever time."""
+        return self.picker.newest_ts
 
     def check_locks(self, decider: Decider | None = None) -> list[DecidedLock]:
         """Raise KeyIsLockedError for the first lock in the range that blocks end_ts.
@@ -107,15 +103,16 @@ class EntryScanner:
         while records := locks.take(_LOCKS_AT_A_TIME):
             yield from records
 
-    def shown(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield all keys and write records that the snapshot shows, some at a time.
-
-        Not to be used beside `scan_entries`.
-        """
+    def reads(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
+        """Yield keys and write records as they are read; not to be used beside `scan_entries`."""
         while (read := self._writes.take()) is not None:
             self.versions += len(read[0])
-            segment = self._pick(*read)
-            if segment is not None:
+            yield read
+
+    def shown(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
+        """Yield those of `reads` that the snapshot shows."""
+        for read in self.reads():
+            if (segment := self.picker.pick(*read)) is not None:
                 yield segment.keys, segment.values
 
     def scan_entries(self, room: int = 0, until: bytes | None = None) -> EntryBatch | None:
@@ -126,14 +123,14 @@ class EntryScanner:
         count for what those before them did. A data key `until` is an end, too, behind which later
         calls go on.
         """
-        while self._pending_size < BATCH_LIMIT and (until is None or self._user_key < until):
+        while self._pending_size < BATCH_LIMIT and (until is None or self.picker.user_key < until):
             # Those few are all that is left of the last read: its memory is for the next one.
             self._pending = [segment.compact() for segment in self._pending]
             read = self._writes.take()
             if read is None:
                 break
             self.versions += len(read[0])
-            segment = self._pick(*read)
+            segment = self.picker.pick(*read)
             if segment is not None:
                 self._pending.append(segment)
                 self._pending_size += len(segment)
@@ -179,84 +176,6 @@ class EntryScanner:
             batch.add(segment)
         self._pending_size -= batch.size
         return batch
-
-    def _pick(self, keys: ByteStrings, values: ByteStrings) -> Segment | None:
-        """Choose what the snapshot shows out of one read."""
-        read = Keys.read(keys, self._user_key)
-        self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
-        try:
-            types = check_types(values)
-        except DamagedRecordError as e:
-            raise _at_key(e, keys, e.row) from None
-        visible = read.commit_ts <= np.uint64(self._end_ts)
-        decides = (types == PUT) | (types == DELETE)
-        decides &= visible
-        wanted = visible & (read.commit_ts > np.uint64(self._start_ts))
-        undecided = self._undecided(read.is_new, decides)
-        candidates = np.flatnonzero(wanted & undecided)
-        # Where all are meant, as in most of a store, nothing is picked.
-        among = slice(None) if len(candidates) == len(keys) else candidates
-        try:
-            records = Records.read(values.take(among), types[among])
-        except DamagedRecordError as e:
-            raise _at_key(e, keys, int(candidates[e.row])) from None
-        is_emitted = records.types == PUT
-        if self._deletes_after is not None:
-            is_recent = read.commit_ts[among] > np.uint64(self._deletes_after)
-            is_emitted |= (records.types == DELETE) & is_recent
-        if records.fences.max(initial=0):
-            fenced = (records.fences != 0) & (records.fences <= np.uint64(self._end_ts))
-            decides[candidates[fenced]] = True
-            undecided = self._undecided(read.is_new, decides)
-            is_emitted &= ~fenced
-        rows = np.flatnonzero(is_emitted & (decides & undecided)[among])
-        self._go_on(keys, read.is_new, decides)
-        return self._segment(keys, values, candidates, records, rows) if len(rows) else None
-
-    def _undecided(self, is_new: Mask, decides: Mask) -> Mask:
-        """Which versions have none before them, of their key, that decides it."""
-        is_behind = np.concatenate(([self._decided], decides[:-1]))
-        if (is_new | is_behind).all():
-            return is_new
-        # What came last before each: that its key began (even numbers), or was decided (odd ones).
-        events = np.arange(0, 2 * len(decides), 2, dtype=np.int32)
-        events *= is_new | is_behind
-        events |= is_behind & ~is_new
-        np.maximum.accumulate(events, out=events)
-        undecided: Mask = events & 1 == 0
-        return undecided
-
-    def _go_on(self, keys: ByteStrings, is_new: Mask, decides: Mask) -> None:
-        """Remember the last key of a read, and whether it is decided."""
-        self._user_key = keys[len(keys) - 1][:-TS_SIZE]
-        start = is_new.tobytes().rfind(1)
-        if start >= 0:
-            self._decided = bool(decides[start:].any())
-        else:
-            self._decided = self._decided or bool(decides.any())
-
-    @staticmethod
-    def _segment(
-        keys: ByteStrings, values: ByteStrings, candidates: I64, records: Records, rows: I64
-    ) -> Segment:
-        among = slice(None) if len(rows) == len(candidates) else rows
-        if len(rows) < len(keys):
-            index = candidates[among]
-            keys, values = keys.thinned(index).packed(), values.thinned(index)
-        lengths = records.short_lengths[among]
-        lengths[records.types[among] == DELETE] = 0
-        is_long = lengths < 0
-        long_rows = np.flatnonzero(is_long)
-        default_keys = keys.take(long_rows)
-        if len(long_rows):
-            default_keys = with_timestamps(default_keys, records.start_ts(rows[long_rows]))
-            lengths[long_rows] = 0
-        short_values = ByteStrings(records.data, records.short_starts[among], lengths)
-        return Segment(keys, values, short_values, is_long, default_keys)
-
-
-def _at_key(error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
-    return about(CorruptionError(f"{error} at key {keys[row].hex().upper()}"), keys[row])
 
 
 def _lock_at(data_key: bytes, value: bytes) -> Lock:

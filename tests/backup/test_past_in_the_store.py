@@ -1,0 +1,80 @@
+"""A base is not read while the store itself still shows what it has, and is read once not."""
+
+import pytest
+
+from bkctl.repository.chain_records import ChainRecords
+from tests.archive.made_backups import write_record
+from tests.backup.nights import LONG, Nights, at
+from tests.lives.inline import inline
+
+
+@pytest.fixture
+def base_scans(monkeypatch):
+    begun, scan = [], ChainRecords.scan
+    monkeypatch.setattr(ChainRecords, "scan", lambda *given: begun.append(given) or scan(*given))
+    return begun
+
+
+@pytest.fixture
+def nights(tmp_path):
+    """A full backup, and a day of changes, each long value of which fills a file."""
+    with inline():
+        made = Nights(tmp_path, sst_max_size=100)
+        for number in range(10):
+            made.put(b"k%d" % number, 1)
+        made.back_up("one", 10)
+        made.put(b"k1", 12, LONG)
+        made.delete(b"k2", 12)
+        made.put(b"k25", 12, LONG)
+        yield made
+
+
+def compacted_night(nights, name, minute):
+    nights.compact(b"a", b"z")
+    nights.restart()
+    report = nights.back_up(name, minute)
+    assert any("are compared" in note for note in report.notes)
+    return report
+
+
+def test_night_after_night_no_base_is_read(nights, base_scans):
+    assert compacted_night(nights, "two", 20).total_kvs == 3
+    assert nights.shown() == nights.there
+    nights.put(b"k2", 22)
+    nights.store.collect_garbage(b"k1", at(19))
+    assert compacted_night(nights, "three", 30).total_kvs == 1
+    assert nights.shown() == nights.there
+    assert not base_scans
+
+
+@pytest.mark.parametrize(
+    "traceless",
+    [
+        pytest.param(lambda nights: nights.store.collect_garbage(b"k2", at(15)), id="collected"),
+        pytest.param(lambda nights: nights.ingest(2, b"old", [b"m"]), id="imported"),
+        pytest.param(lambda nights: nights.put(b"k7", 9, b"late"), id="late"),
+        pytest.param(lambda nights: nights.drop(b"k8", b"l"), id="dropped"),
+    ],
+)
+def test_the_base_is_read_where_the_past_has_changed(nights, base_scans, traceless):
+    traceless(nights)
+    compacted_night(nights, "two", 20)
+    assert nights.shown() == nights.there
+    assert base_scans
+
+
+def test_a_key_is_gone_whose_delete_was_collected_behind_a_fence(nights):
+    fenced = write_record(b"P", at(1) - 1, b"v") + b"RF" + at(14).to_bytes(8, "big")
+    nights.store.write_record(b"k5", at(1), fenced)
+    compacted_night(nights, "two", 20)
+    assert nights.there.keys() - nights.shown().keys() == {b"k5"}
+
+
+def test_files_of_a_try_that_proved_nothing_are_gone(nights):
+    with nights.store.batched():
+        for number in range(3000):
+            nights.put(b"n%04d" % number, 13)
+    nights.store.collect_garbage(b"k2", at(15))
+    report = compacted_night(nights, "two", 20)
+    assert len(list((nights.repository / "two").glob("*.sst"))) == report.files
+    assert nights.shown() == nights.there
