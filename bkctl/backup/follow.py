@@ -163,7 +163,7 @@ def _build_on(
         if nothing is not None and not contents:
             why = f"{found.name} has no hashes of its pairs to compare with"
             break
-        return _base_of(chain, links, contents)
+        return _base_of(chain, links[-1], coverage, contents)
     return _with_reached(storage, Base(0, "", f"a full backup, as {why}"), fit)
 
 
@@ -190,10 +190,11 @@ def _reached(backup: BackupSummary) -> int:
 
 def _base_of(
     chain: Sequence[BackupSummary],
-    links: Sequence[ChainLink],
+    link: ChainLink,
+    coverage: ChainCoverage,
     contents: tuple[Content, ...] = (),
 ) -> Base:
-    found, coverage = chain[-1], chain_coverage(links)
+    found = chain[-1]
     end_ts = found.facts.end_ts or 0
     return Base(
         end_ts,
@@ -203,8 +204,8 @@ def _base_of(
         there=coverage.whole,
         through=coverage.through,
         chain=tuple(backup.name for backup in chain),
-        lineages=links[-1].lineages,
-        sums=links[-1].contents,
+        lineages=link.lineages,
+        sums=link.contents,
         contents=contents,
         sha256=found.facts.sha256,
     )
@@ -244,8 +245,8 @@ def find_base_of_window(
     if (found := catalog.chains.newest(is_wanted)) is not None:
         chain = catalog.chains.chain_of(found)
         links = read_links(storage, chain)
-        if _usable(chain_coverage(links), subject, found.facts.end_ts or 0):
-            return _base_of(chain, links)
+        if _usable(coverage := chain_coverage(links), subject, found.facts.end_ts or 0):
+            return _base_of(chain, links[-1], coverage)
     return Base(start_ts, "", "")
 
 

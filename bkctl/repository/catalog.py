@@ -24,7 +24,7 @@ from bkctl.repository.archive.names import (
 )
 from bkctl.repository.chain import Chains
 from bkctl.repository.summary import BackupState, BackupSummary, damaged, summarize
-from bkctl.storage.base import ObjectInfo, Storage, side_by_side
+from bkctl.storage.base import ObjectInfo, Storage, read_many
 
 _UNNAMED = "backup"
 # With as many, of which each has what it may, a catalogue and what is shown of it take 100 MiB.
@@ -134,7 +134,7 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
             "give the URL of one below it"
         )
     shelf = _Shelf(storage)
-    backups = side_by_side(shelf.take_up if to_show else shelf.take_sound, folders)
+    backups = read_many(shelf.take_up if to_show else shelf.take_sound, folders)
     if backups and all(shelf.failures.get(backup.name) for backup in backups):
         raise shelf.failures[backups[0].name]
     return Catalog.of(storage.url, backups)

@@ -23,11 +23,12 @@ from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import plain_reader
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.archive.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.contents import family_of_file
-from bkctl.repository.coverage import chain_coverage, link_of
+from bkctl.repository.coverage import ChainLink, chain_coverage, link_of
 from bkctl.sst.source import FileReader
+from bkctl.storage.base import read_many
 from bkctl.store.manifest import LiveFile
 from bkctl.store.merge import SCAN_CHUNK, MergedScan
 from bkctl.store.tables import Run, Tables
@@ -53,11 +54,13 @@ class ChainRecords:
         self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
     ) -> None:
         """Read what the backups consist of; raises as `BackupDir.load_meta` does."""
-        described = []
-        for name in names:
+
+        def describe(name: str) -> tuple[BackupDir, BackupMeta, ChainLink]:
             backup_dir = open_backup(storage, name)
             meta, report = backup_dir.read_meta(), backup_dir.read_report()
-            described.append((backup_dir, meta, link_of(name, meta, report, None)))
+            return backup_dir, meta, link_of(name, meta, report, None)
+
+        described = read_many(describe, names)
         usable = chain_coverage([link for _, _, link in described]).usable
         self._layers = [
             _Layer(backup_dir, {f.name: f for f in meta.files if family_of_file(f) == family}, keys)

@@ -12,6 +12,7 @@ asked for.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import reduce
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -30,7 +31,7 @@ from bkctl.repository.archive.report import Report, StoreLineage
 from bkctl.repository.archive.through import NOT_COMPLETE, Through, told_through
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.summary import BackupSummary
-from bkctl.storage.base import Storage
+from bkctl.storage.base import Storage, read_many
 
 _OWN_WRITER = "bkctl "
 _NO_REPORT = "its report.json is missing, which says what else it covered"
@@ -123,35 +124,50 @@ def _is_own(meta: BackupMeta) -> bool:
     return meta.br_version.startswith(_OWN_WRITER)
 
 
+class ChainSoFar(Struct, frozen=True):
+    """What a chain comes to up to its `last` backup: it has something of the keys that are `known`.
+
+    `all_holes` are those it ever had, be they filled by now.
+    """
+
+    last: ChainLink | None = None
+    whole: KeySet = NO_KEYS
+    known: KeySet = NO_KEYS
+    all_holes: tuple[Hole, ...] = ()
+    through: Through = NOT_COMPLETE
+
+    def then(self, link: ChainLink) -> ChainSoFar:
+        """What it comes to with one more backup."""
+        keys, in_full, holes = link.keys, link.in_full, self.all_holes
+        since = keys - in_full
+        if self.last is not None and (gone := self.whole - keys):
+            holes += (_hole(gone, link, self.last),)
+        if baseless := since - self.known:
+            holes += (_hole(baseless, self.last or link, link),)
+        whole = in_full | (since & self.whole)
+        return ChainSoFar(link, whole, self.known | keys, holes, self.through.after(link.covered))
+
+    @property
+    def holes(self) -> tuple[Hole, ...]:
+        """What it has something of, and is not whole for."""
+        return tuple(
+            replace(each, keys=left) for each in self.all_holes if (left := each.keys - self.whole)
+        )
+
+    @property
+    def uncovered(self) -> KeySet:
+        """What it was asked for, and never had."""
+        return NO_KEYS if self.last is None else self.last.window - self.known
+
+
 def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     """Put together what the backups of a chain, oldest first, covered."""
-    whole = known = NO_KEYS
-    before: ChainLink | None = None
-    holes: list[Hole] = []
-    for link in links:
-        since = link.keys - link.in_full
-        if before is None:
-            since, baseless = NO_KEYS, since
-        else:
-            baseless = since - known
-            if gone := whole - link.keys:
-                holes.append(_hole(gone, link, before))
-        if baseless:
-            holes.append(_hole(baseless, before or link, link))
-        whole = link.in_full | (since & whole)
-        known = known | link.keys
-        before = link
-    holes = [replace(each, keys=left) for each in holes if (left := each.keys - whole)]
-    usable = [whole] * len(links)
-    taken_again = NO_KEYS
-    for number in range(len(links) - 1, -1, -1):
-        usable[number] = whole - taken_again
-        taken_again = taken_again | links[number].in_full
-    asked = links[-1].window if links else NO_KEYS
-    through = NOT_COMPLETE
-    for link in links:
-        through = through.after(link.covered)
-    return ChainCoverage(whole, tuple(usable), tuple(holes), asked - known, through)
+    end = reduce(ChainSoFar.then, links, ChainSoFar())
+    usable, left = [], end.whole
+    for link in reversed(links):
+        usable.append(left)
+        left -= link.in_full
+    return ChainCoverage(end.whole, tuple(usable[::-1]), end.holes, end.uncovered, end.through)
 
 
 def _hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
@@ -171,9 +187,10 @@ def read_links(storage: Storage, chain: Iterable[BackupSummary]) -> list[ChainLi
 
     Raises UsageError or CorruptionError where one cannot be read, StorageError.
     """
-    links = []
-    for backup in chain:
+
+    def read(backup: BackupSummary) -> ChainLink:
         backup_dir = open_backup(storage, backup.name)
         meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        links.append(link_of(backup.name, meta, report, backup.facts.window))
-    return links
+        return link_of(backup.name, meta, report, backup.facts.window)
+
+    return read_many(read, chain)

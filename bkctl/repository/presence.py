@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.summary import BackupState, BackupSummary
-from bkctl.storage.base import Storage, side_by_side
+from bkctl.storage.base import Storage, read_many
 
 _SUFFIX = ".sst"
 
@@ -24,7 +24,7 @@ def find_lacking(storage: Storage, backups: Iterable[BackupSummary]) -> dict[str
     Raises StorageError.
     """
     backups = list(backups)
-    found = side_by_side(partial(_what_is_missing, storage), backups)
+    found = read_many(partial(_what_is_missing, storage), backups)
     return {
         backup.name: replace(backup, state=BackupState.DAMAGED, remark=missing)
         for backup, missing in zip(backups, found, strict=True)

@@ -49,7 +49,7 @@ from bkctl.repository.chain_tables import ChainTables
 from bkctl.repository.contents import family_of_file
 from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, link_of
 from bkctl.repository.summary import BackupSummary, summarize
-from bkctl.storage.base import NotFoundError, Storage, side_by_side
+from bkctl.storage.base import NotFoundError, Storage, read_many
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
 from bkctl.tidb.schemas import SchemaReader
 
@@ -237,7 +237,7 @@ class ChainReader:
     @cached_property
     def coverage(self) -> ChainCoverage:
         """Which keys the chain is whole for."""
-        return chain_coverage(side_by_side(self._link, self._layers))
+        return chain_coverage(read_many(self._link, self._layers))
 
     def _link(self, layer: _Layer) -> ChainLink:
         summary = layer.summary or summarize(self._storage, layer.backup_dir)
@@ -297,7 +297,7 @@ def open_chain(
             return _layer(open_backup(storage, summary.name), summary)
 
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
-        return ChainReader(storage, side_by_side(describe, chain), cipher, passed_over)
+        return ChainReader(storage, read_many(describe, chain), cipher, passed_over)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -16,6 +16,7 @@ below hold for every implementation and for every wrapper (retry, rate limit, me
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,6 +38,7 @@ TEMPORARY_PREFIX = ".bkctl-tmp-"
 STAGING_FOLDER = ".bkctl-staging"
 MAX_NAME_BYTES = 1024
 
+_HICCUP_SECONDS = 0.01
 _CALLS_AT_A_TIME = 8
 _CALLS_WAITING = 64
 
@@ -191,6 +193,21 @@ def side_by_side(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
         finally:
             for left in pending:
                 left.cancel()
+    return results
+
+
+def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
+    """As `side_by_side`, but one after the other until calls turn out to wait more than they work.
+
+    What a disk has at hand takes twice as long in threads, which are in each other's way.
+    """
+    results: list[_B] = []
+    left = iter(arguments)
+    begun, used = time.monotonic(), time.thread_time()
+    for argument in left:
+        results.append(read(argument))
+        if time.monotonic() - begun > 2 * (time.thread_time() - used) + _HICCUP_SECONDS:
+            return results + side_by_side(read, left)
     return results
 
 

@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,7 +11,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from bkctl.errors import StorageError
-from bkctl.storage.base import MAX_NAME_BYTES, check_name, folder_parts, side_by_side
+from bkctl.storage import base
+from bkctl.storage.base import MAX_NAME_BYTES, check_name, folder_parts, read_many, side_by_side
 
 
 @pytest.mark.parametrize(
@@ -96,3 +99,13 @@ def test_once_one_call_failed_those_that_wait_are_not_made(monkeypatch: pytest.M
     with pytest.raises(StorageError, match="is gone"):
         side_by_side(call, range(1000))
     assert len(begun) < 20
+
+
+@pytest.mark.parametrize(("seconds_of_work", "in_this_thread"), [(1, 20), (0, 1)])
+def test_reads_go_to_threads_once_they_wait(seconds_of_work, in_this_thread, monkeypatch):
+    passed, worked = itertools.count(), itertools.count(0, seconds_of_work)
+    clocks = SimpleNamespace(monotonic=passed.__next__, thread_time=worked.__next__)
+    monkeypatch.setattr(base, "time", clocks)
+    found = read_many(lambda number: (number, threading.get_ident()), range(20))
+    assert [number for number, _ in found] == list(range(20))
+    assert [thread for _, thread in found].count(threading.get_ident()) == in_this_thread

@@ -34,7 +34,7 @@ from bkctl.repository.archive.encryption import check_key
 from bkctl.repository.archive.meta import BackupMeta
 from bkctl.repository.archive.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog import Catalog, open_backup, read_catalog, root_name
-from bkctl.repository.coverage import ChainLink, chain_coverage, read_links
+from bkctl.repository.coverage import ChainSoFar, read_links
 from bkctl.repository.presence import find_lacking
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
@@ -140,7 +140,7 @@ class Verifier:
         self._cipher = cipher
         self._allow_gaps, self._subset = allow_gaps, subset
         self._catalog: Catalog | None = None
-        self._links: dict[str, ChainLink] = {}
+        self._so_far: dict[str, ChainSoFar] = {}
         # What others build on, once its files were counted.
         self._counted: dict[str, BackupSummary] = {}
         self._spec = storage
@@ -261,7 +261,7 @@ class Verifier:
             return [Finding(META_NAME, None, why)] if backup.facts.base else [], (), NO_KEYS
         missing = list(self._missing(chain[:-1]))
         try:
-            coverage = chain_coverage([self._link(each) for each in chain])
+            coverage = self._coverage(chain)
         except (CorruptionError, UsageError):
             return missing, (), NO_KEYS  # damage of others
         return missing, tuple(map(str, coverage.holes)), coverage.uncovered
@@ -275,11 +275,13 @@ class Verifier:
             if not (found := self._counted[each.name]).is_complete:
                 yield Finding(META_NAME, None, f"it builds on {found.name}: {found.remark}")
 
-    def _link(self, backup: BackupSummary) -> ChainLink:
-        """What a backup says of its keys, read once for all that build on it."""
-        if backup.name not in self._links:
-            (self._links[backup.name],) = read_links(self._storage, [backup])
-        return self._links[backup.name]
+    def _coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
+        """What a chain comes to; each backup is put in once for all that build on it."""
+        known = sum(each.name in self._so_far for each in chain)
+        so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
+        for link in read_links(self._storage, chain[known:]):
+            so_far = self._so_far[link.name] = so_far.then(link)
+        return so_far
 
     def _check_jobs(self, name: str, meta: BackupMeta) -> list[CheckJob]:
         if self._level is Level.SIZE:
