@@ -110,7 +110,8 @@ def _regions(store_id: int | None) -> RegionMapLoader:
     by_store, whole = region_map_loader("store", store_id), region_map_loader("none")
 
     def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
-        return (whole if next(source.region_records(), None) is None else by_store)(source)
+        # All are counted: to stop at the first would end the process that reads them.
+        return (by_store if sum(1 for _ in source.region_records()) else whole)(source)
 
     return load
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from bkctl.errors import StorageError
 from bkctl.process.files.access import FILE_MODE
@@ -29,7 +28,7 @@ ENDINGS = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 """How texts may be compressed, and what that adds to a file's name."""
 
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-_GROUP_BYTES, _GROUP_ROWS = 24 << 20, 1 << 20
+_GROUP_BYTES, _GROUP_ROWS = 16 << 20, 1 << 20
 """A row group of Parquet is written once it has one of these; all of it is in memory until then."""
 
 
@@ -166,6 +165,8 @@ class ParquetFile:
         group_bytes: int = _GROUP_BYTES,
     ) -> None:
         """The columns whose ids are in `wide` are written so; `group_bytes` is the most at once."""
+        import pyarrow.parquet as pq  # slow to load, and other formats do without
+
         self._output, self._columns, self._wide = output, columns, wide
         self._group_bytes = min(group_bytes, _GROUP_BYTES)
         fields = [
