@@ -135,7 +135,7 @@ def _task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         decides_locks=request.resolve_locks,
         cipher=request.cipher,
         api_version=stores.ident.api_version,
-        seal=_seal(job),
+        staging_cipher=_staging_cipher(job),
         records=job.records,
         by_table=read.has_schemas,
         base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
@@ -179,7 +179,7 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
     ]
 
 
-def _seal(job: Job) -> Cipher | None:
+def _staging_cipher(job: Job) -> Cipher | None:
     """What waiting files are encrypted with, for nothing of an encrypted store is plain on a disk.
 
     None where they are to be stored as they are made, and where they wait is where they are stored.

@@ -85,13 +85,13 @@ class Saver:
         storage: Storage,
         folder: str,
         bucket: TokenBucket | None = None,
-        seal: Cipher | None = None,
+        staging_cipher: Cipher | None = None,
     ) -> None:
         """`bucket` limits the rate of files whose saving is a move: they pay as they are made.
 
-        With a `seal`, files come encrypted with it, and are saved plain.
+        With a `staging_cipher`, files come encrypted with it, and are saved plain.
         """
-        self._storage, self._seal = storage, seal
+        self._storage, self._staging_cipher = storage, staging_cipher
         self._folder = folder
         self._bucket = bucket
         self._threads = Threads(THREADS, thread_name_prefix="saver")
@@ -109,7 +109,7 @@ class Saver:
         A small one waits for `finish_ranges`; errors of completing it are raised here. The result
         raises StorageError where saving failed; the local file is gone either way.
         """
-        if self._seal is None and sst.plain_bytes < SMALL_BYTES:
+        if self._staging_cipher is None and sst.plain_bytes < SMALL_BYTES:
             return self._keep(sst, describe)
         return self._submit(self._save, sst, describe)
 
@@ -139,8 +139,8 @@ class Saver:
             # A storage that keeps the file syncs it; one that sends it away needs no such wait.
             finished = sst.finish(sync=False)
             file = describe(finished)
-            if self._seal is not None and not self._storage.discards:
-                file = self._save_unsealed(file, finished, self._seal)
+            if self._staging_cipher is not None and not self._storage.discards:
+                file = self._save_decrypted(file, finished, self._staging_cipher)
             else:
                 self._storage.save_files(self._folder, {file.name: finished.path})
         except BaseException:
@@ -148,13 +148,15 @@ class Saver:
             raise
         return Saved((file,), time.monotonic() - begun)
 
-    def _save_unsealed(self, file: BackupFile, sealed: FinishedSst, seal: Cipher) -> BackupFile:
-        """Save what a file holds that is encrypted with `seal`; describe that."""
-        from bkctl.backup.unsealed import Unsealed
+    def _save_decrypted(
+        self, file: BackupFile, staged: FinishedSst, staging_cipher: Cipher
+    ) -> BackupFile:
+        """Save what a file holds that is encrypted with `staging_cipher`; describe that."""
+        from bkctl.backup.decrypted_file import DecryptedFile
 
-        with Unsealed(sealed, seal) as plain:
+        with DecryptedFile(staged, staging_cipher) as plain:
             self._storage.save_files(self._folder, {file.name: plain.path})
-            sealed.path.unlink()
+            staged.path.unlink()
             return structs.replace(file, sha256=plain.sha256, cipher_iv=b"")
 
     def finish_ranges(

@@ -80,7 +80,7 @@ class BackupTask(Struct, frozen=True):
     mode. Files are made in `staging` and saved under `name`/. With `decides_locks`, locks whose
     transactions' ends the views tell do not block; `routes` (`bkctl.backup.routes`) are given where
     the cluster is dead, so that all have an end. With `cipher` files are encrypted; without, they
-    are in `staging` alone if there is a `seal`.
+    are in `staging` alone if there is a `staging_cipher`.
     `api_version` tells how raw pairs are laid out. Finished ranges are recorded in `records`, a
     folder of the backup's. `writer` is in the names of files, so that those of several machines
     differ. With `by_table` each file holds rows of one table, or one index of it, as br wants it.
@@ -102,7 +102,7 @@ class BackupTask(Struct, frozen=True):
     routes: Path | None = None
     cipher: Cipher | None = None
     api_version: int = API_V1
-    seal: Cipher | None = None
+    staging_cipher: Cipher | None = None
     records: str = CHECKPOINT_FOLDER
     writer: int = 0
     by_table: bool = False

@@ -65,7 +65,9 @@ class _Opened:
         if self._task != task or not (self._storage and self._saver):
             self.close()
             self._storage = open_storage(task.storage, self.storage_metrics)
-            self._saver = Saver(self._storage, task.name, writer_bucket(task.storage), task.seal)
+            self._saver = Saver(
+                self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
+            )
             self._task, self._base = task, BaseChain(self._storage, task)
         if view not in self._databases:
             # Ranges come sorted by the view: others are hardly asked for again.

@@ -63,7 +63,7 @@ class FamilyFile:
                 task.staging / self._name,
                 task.compression,
                 self._saver.grown,
-                task.cipher or task.seal,
+                task.cipher or task.staging_cipher,
             )
         self._sst.write_columns(keys, values)
 

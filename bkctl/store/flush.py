@@ -11,7 +11,7 @@ from bkctl.process.shortage import lack_in
 from bkctl.store.blob_logs import mark_blob_indexes
 from bkctl.store.inspector import store_died
 from bkctl.store.titan.manifest import FOLDER
-from bkctl.store.view_files import is_sealed
+from bkctl.store.view_files import is_encrypted_view
 
 FLUSH_BUFFER = 16 << 20
 """Bytes of a family's records in memory after which they are written to a file."""
@@ -24,7 +24,7 @@ def flush_logs(
 
     Does nothing in a view of an encrypted store, which replays them itself.
     """
-    if is_sealed(db_dir):
+    if is_encrypted_view(db_dir):
         return
     with LogFlusher(source, is_cancelled) as flusher:
         flusher.flush(db_dir)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.store.view_files import is_sealed
+from bkctl.store.view_files import is_encrypted_view
 
 if TYPE_CHECKING:
     from bkctl.store.database import Database
@@ -16,10 +16,10 @@ def open_database(db_dir: Path, source: Path) -> Database:
 
     Raises CorruptionError where it is damaged.
     """
-    if is_sealed(db_dir):
-        from bkctl.store.sealed_database import SealedDatabase
+    if is_encrypted_view(db_dir):
+        from bkctl.store.encrypted_database import EncryptedDatabase
 
-        return SealedDatabase(db_dir, source)
+        return EncryptedDatabase(db_dir, source)
     from bkctl.store.database import Database
 
     return Database(db_dir, source)

@@ -298,9 +298,9 @@ def _pinned(
     how = {"point_in_time": options.point_in_time, "salvages": options.salvages}
     if layout.at_rest is None:
         return PinnedView(layout, options.work_dir, **how)
-    from bkctl.store.sealed_view import SealedView
+    from bkctl.store.encrypted_view import EncryptedView
 
-    return SealedView(layout, options.work_dir, is_cancelled, **how)
+    return EncryptedView(layout, options.work_dir, is_cancelled, **how)
 
 
 def _close_dictionaries(layout: StoreLayout) -> None:

@@ -42,7 +42,7 @@ def open_plain(path: Path, key: FileKey | None) -> FileReader:
     return DecryptedFile(path, key)
 
 
-def is_sealed(db_dir: Path) -> bool:
+def is_encrypted_view(db_dir: Path) -> bool:
     """Whether a view is of an encrypted store, and so not to be opened with RocksDB."""
     return (db_dir / KEYS).is_symlink()
 
@@ -70,7 +70,7 @@ class ViewFiles:
         """Raises OSError where the view is gone."""
         self._db_dir = db_dir
         self.keys: dict[str, FileKey] = {}
-        if is_sealed(db_dir):
+        if is_encrypted_view(db_dir):
             from bkctl.store.atrest.view_keys import decode_keys
 
             self.keys = decode_keys((db_dir / KEYS).read_bytes())

@@ -23,8 +23,8 @@ from bkctl.mvcc.keys import versioned_key
 from bkctl.proto import encryptionpb_pb2 as pb
 from bkctl.sst.writer import Compression
 from bkctl.store.database import Database
+from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.open_view import open_database
-from bkctl.store.sealed_database import SealedDatabase
 from bkctl.store.source import Source, SourceOptions
 from tests.backup.helpers import Quiet, request
 from tests.commands.console import Outcome, bkctl
@@ -34,7 +34,7 @@ from tests.real.conftest import Unpacked
 from tests.real.stores import acked_writes, require_real, truth, unpack
 from tests.soak import rounds, some
 from tests.store.at_rest import EncryptedStore, crypt, header
-from tests.store.sealed import records_of
+from tests.store.encrypted import records_of
 
 pytestmark = pytest.mark.thorough
 
@@ -101,7 +101,7 @@ def counts(outcome: Outcome) -> dict[str, Any]:
 
 
 def key_dictionary(store: Path, key: Path) -> pb.KeyDictionary:
-    """The store's data keys, unsealed by code that is none of bkctl's."""
+    """The store's data keys, unencrypted by code that is none of bkctl's."""
     sealed = pb.EncryptedContent()
     sealed.ParseFromString((store / "key.dict").read_bytes()[16:])
     master = AESGCM(bytes.fromhex(key.read_text().strip()))
@@ -181,7 +181,7 @@ def test_rocksdb_reads_the_same_of_the_decrypted_store(
     for options in (SourceOptions(plain), SourceOptions(shown, master_key=key)):
         with Source(options) as source:
             database = open_database(source.db_dir, source.path)
-            assert isinstance(database, SealedDatabase) == source.is_encrypted
+            assert isinstance(database, EncryptedDatabase) == source.is_encrypted
             found.append((records_of(database), database.families, source.ident))
             found[-1][0]["raft"] = list(source.region_records())
             database.close()
@@ -235,9 +235,9 @@ def test_keys_that_are_missing_or_wrong_are_one_line(
     EncryptedStore.write_key_file(wrong, bytes(32))
     for options, told in (
         ([], "--master-key FILE (" + str(store / "last_tikv.toml") + " names /var/lib/tikv"),
-        (["--master-key", wrong], "not sealed by the master key in"),
+        (["--master-key", wrong], "not encrypted by the master key in"),
         (["--master-key", tmp_path / "none"], "the master key cannot be read (No such file"),
-        (["--master-key", key], "sealed by a master key that a KMS keeps (aws"),
+        (["--master-key", key], "encrypted by a master key that a KMS keeps (aws"),
     ):
         if key in options:
             seal_with_kms(store / "key.dict")

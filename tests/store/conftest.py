@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.store import memory
-from tests.store.sealed import (
+from tests.store.encrypted import (
     fill,
 )
 from tests.store.test_source import WRITER

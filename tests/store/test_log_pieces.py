@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.store.encrypted_writer import log_pieces
 from bkctl.store.flush import flush_logs
 from bkctl.store.manifest import Family, ManifestState, read_manifest
-from bkctl.store.sealed_writer import log_pieces
 
 STATE = ManifestState(
     live_files=(),

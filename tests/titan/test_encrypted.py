@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.sealed_kv import SealedKv
+from bkctl.cluster.raft.encrypted_kv import EncryptedKv
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.keys import versioned_key
 from bkctl.store import column_scan
+from bkctl.store.encrypted_view import EncryptedView
 from bkctl.store.layout import locate
 from bkctl.store.open_view import open_database
-from bkctl.store.sealed_view import SealedView
 from bkctl.store.source import Source, SourceOptions
 from tests.commands.console import bkctl
 from tests.model import History
 from tests.store.at_rest import EncryptedStore, encrypt_store
-from tests.store.sealed import plain_bytes_in
+from tests.store.encrypted import plain_bytes_in
 from tests.titan.test_stores import NotAsColumns, assert_shows, made, many_values
 from tests.titan.titan_store import MANIFEST, TitanStore
 
@@ -157,9 +157,9 @@ def test_the_raft_log_is_applied_beside_values_in_blob_files(flush: bool, tmp_pa
     store = encrypted(tmp_path / "store", left_plain=lambda name: False)
     layout = locate(store.path, master_key=store.key_file)
     assert layout.at_rest is not None
-    with SealedView(layout) as view:
+    with EncryptedView(layout) as view:
         with view.replaying() as folder:
-            kv = SealedKv(folder, view.source, layout.at_rest.open)
+            kv = EncryptedKv(folder, view.source, layout.at_rest.open)
             assert list(kv.records("default", keys[7], keys[7] + b"\0")) == [(keys[7], values[7])]
             kv.delete("default", keys[5])
             kv.put("default", keys[12], b"short")

@@ -199,8 +199,8 @@ class DaskExecutor:
             rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)
             limit = replace(storage.rate_limit, bytes_per_second=rate)
             storage = replace(storage, rate_limit=limit)
-        # An agent has a seal of its own: a key that has left no machine.
-        task = replace(job.task, storage=storage, writer=agent.writer, seal=None)
+        # An agent has a cipher of its own: a key that has left no machine.
+        task = replace(job.task, storage=storage, writer=agent.writer, staging_cipher=None)
         decided = None
         if self._decisions is not None:
             decided = self._decisions.within(brange for _, brange in job.ranges)

@@ -147,7 +147,7 @@ class Store:
                 view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
             )
         views = (*task.views[:number], view, *task.views[number + 1 :])
-        storage, staging, seal = task.storage, task.staging, task.seal
+        storage, staging, staging_cipher = task.storage, task.staging, task.staging_cipher
         if storage.rate_limit is not None:
             state = source.db_dir.parent / "rate-limit"
             limit = structs.replace(storage.rate_limit, state=state)
@@ -162,8 +162,10 @@ class Store:
             if source.is_encrypted and task.cipher is None:
                 from bkctl.codec.cipher import random_cipher
 
-                seal = random_cipher()
-        return structs.replace(task, views=views, storage=storage, staging=staging, seal=seal)
+                staging_cipher = random_cipher()
+        return structs.replace(
+            task, views=views, storage=storage, staging=staging, staging_cipher=staging_cipher
+        )
 
     def close(self) -> None:
         """Let the store go, with all folders."""

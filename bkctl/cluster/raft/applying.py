@@ -238,9 +238,9 @@ def _open_kv(request: ReadLog, at_rest: AtRest | None) -> KvStore:
         from bkctl.cluster.raft.rocks_kv import RocksKv
 
         return RocksKv(request.folder, request.source)
-    from bkctl.cluster.raft.sealed_kv import SealedKv
+    from bkctl.cluster.raft.encrypted_kv import EncryptedKv
 
-    return SealedKv(request.folder, request.source, at_rest.open)
+    return EncryptedKv(request.folder, request.source, at_rest.open)
 
 
 def _in_batches(found: Iterator[Progress]) -> Iterator[tuple[ReplicaStatus, ...]]:

@@ -54,17 +54,17 @@ class RowsFile(Protocol):
 
 
 class Output:
-    """A new local file, encrypted with a `seal` if there is one; failures are StorageErrors."""
+    """A new local file, encrypted with a cipher if there is one; failures are StorageErrors."""
 
     def __init__(
-        self, path: Path, grown: Callable[[int], None] | None, seal: Cipher | None = None
+        self, path: Path, grown: Callable[[int], None] | None, staging_cipher: Cipher | None = None
     ) -> None:
         self.path, self.size = path, 0
         self._grown = grown
         self._iv = b""
-        self._sealed: CipherContext | None = None
-        if seal is not None:
-            self._iv, self._sealed = seal.begin_file()
+        self._encryptor: CipherContext | None = None
+        if staging_cipher is not None:
+            self._iv, self._encryptor = staging_cipher.begin_file()
         self.closed = False
         try:
             self._file = os.fdopen(os.open(path, _OPEN_NEW, FILE_MODE), "wb", buffering=1 << 20)
@@ -75,7 +75,7 @@ class Output:
         """Append bytes, whatever holds them."""
         view = memoryview(data).cast("B")
         try:
-            self._file.write(view if self._sealed is None else self._sealed.update(view))
+            self._file.write(view if self._encryptor is None else self._encryptor.update(view))
         except OSError as e:
             raise self._error(e) from None
         self.size += view.nbytes

@@ -179,7 +179,7 @@ class RowFiles:
             ending += ENDINGS[task.file_compression]
         self._name = file_name(table.database, table.name, self._number, self._count, ending)
         self._count += 1
-        output = Output(task.staging / self._name, self._saver.grown, task.seal)
+        output = Output(task.staging / self._name, self._saver.grown, task.staging_cipher)
         columns = data_columns(table.model)
         if task.file_format == "parquet":
             compression, size = task.file_compression, task.file_size
@@ -199,7 +199,7 @@ class RowFiles:
 
     def _save_damaged(self) -> None:
         name = f"{DAMAGED}.{self._number:09}.txt"
-        output = Output(self._task.staging / name, self._saver.grown, self._task.seal)
+        output = Output(self._task.staging / name, self._saver.grown, self._task.staging_cipher)
         listed = _List(output, self._damaged)
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 

@@ -2,7 +2,7 @@
 
 data directory/
   file.dict       how each file is encrypted   (`file_dict`)
-  key.dict        the data keys, sealed        (`key_dict`, `master_key`)
+  key.dict        the data keys, encrypted        (`key_dict`, `master_key`)
   last_tikv.toml  where the master key is
   db/ raft-engine/   the files
 """

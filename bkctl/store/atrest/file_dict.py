@@ -1,15 +1,15 @@
 """Reads `file.dict`: which files of a store are encrypted, by their paths as TiKV saw them.
 
-    version 1   header | EncryptedContent that is not sealed: a FileDictionary
+    version 1   header | EncryptedContent that is not encrypted: a FileDictionary
     version 2   header | FileDictionary | record | record …
 
     record      crc32 of what follows the 9 bytes (4, BE) | name's length (2, BE)
                 | info's length (2, BE) | 1 insert, 2 remove | name | FileInfo (insert only)
 
 TiKV appends a record before it makes a file and after it removed one, and replaces the file by a
-new one now and then (`sealed` shows the header). A record that is cut off at the very end, or whose
-checksum is wrong there, was being written when TiKV or the machine died, and does not count; any
-other damage is an error. The same is so for TiKV itself.
+new one now and then (`envelope` shows the header). A record that is cut off at the very end, or
+whose checksum is wrong there, was being written when TiKV or the machine died, and does not count;
+any other damage is an error. The same is so for TiKV itself.
 
 Source: TiKV's components/encryption, file_dict_file.rs.
 """
@@ -26,8 +26,8 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular
 from bkctl.proto import encryptionpb_pb2
 from bkctl.proto.strict import has_unknown_fields, parse
+from bkctl.store.atrest.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
 from bkctl.store.atrest.master_key import MasterKeys
-from bkctl.store.atrest.sealed import HEADER_SIZE, LOG_VERSION, parse_header, unseal
 
 FILE_DICT = "file.dict"
 _RECORD_HEADER = 9
@@ -109,7 +109,7 @@ class FileDictionary:
         content = self._read(HEADER_SIZE, min(left, header.size) if self._is_log else left)
         header.check(content, self.path)
         if not self._is_log:
-            content = unseal(content, self.path, self._master_keys)
+            content = open_envelope(content, self.path, self._master_keys)
         try:
             dictionary = parse(encryptionpb_pb2.FileDictionary, content)
         except CorruptionError as e:

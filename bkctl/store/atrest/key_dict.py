@@ -1,6 +1,6 @@
-"""Reads `key.dict`: a store's data keys by their numbers, sealed by the master key.
+"""Reads `key.dict`: a store's data keys by their numbers, encrypted by the master key.
 
-    header (`sealed`, version 1) | EncryptedContent that holds a KeyDictionary
+    header (`envelope`, version 1) | EncryptedContent that holds a KeyDictionary
 
 TiKV writes a new key into it before it encrypts any file with it, and never takes one out.
 Source: TiKV's components/encryption, manager/mod.rs.
@@ -14,8 +14,8 @@ from bkctl.codec.cipher import ALL_KEY_SIZES, Cipher
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.proto import encryptionpb_pb2
 from bkctl.proto.strict import parse
+from bkctl.store.atrest.envelope import read_envelope
 from bkctl.store.atrest.master_key import MasterKeys
-from bkctl.store.atrest.sealed import read_sealed
 
 KEY_DICT = "key.dict"
 METHODS = {
@@ -62,7 +62,7 @@ class KeyDictionary:
         return Cipher(word, key)
 
     def _read(self) -> dict[int, bytes]:
-        content = read_sealed(self._path, self._master_keys)
+        content = read_envelope(self._path, self._master_keys)
         try:
             dictionary = parse(encryptionpb_pb2.KeyDictionary, content)
         except CorruptionError as e:

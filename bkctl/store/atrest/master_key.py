@@ -2,7 +2,7 @@
 
 A key file holds 32 bytes as 64 hexadecimal digits and a newline, as TiKV takes it in
 `[security.encryption.master-key]` of type "file". TiKV's previous-master-key counts too: after a
-change of keys, a store stays sealed by that one until TiKV has been started.
+change of keys, a store stays encrypted by that one until TiKV has been started.
 
 A key is shown nowhere: not in an error, not in a representation.
 """
@@ -62,8 +62,8 @@ class MasterKeys:
         """`given` alone counts if there is one, else the files that `config` names."""
         self._given, self._config, self._warn = given, config, warn
 
-    def load(self, sealed: Path) -> list[MasterKey]:
-        """The keys to try on the file `sealed`, one at least; raises SourceError."""
+    def load(self, encrypted: Path) -> list[MasterKey]:
+        """The keys to try on the file `envelope`, one at least; raises SourceError."""
         if self._given is not None:
             return [read_master_key(self._given, self._warn)]
         named = () if self._config is None else self._config.master_keys
@@ -75,7 +75,7 @@ class MasterKeys:
             names = " and ".join(map(str, named))
             where = f" ({self._config.path} names {names}, which is not here)"
         raise SourceError(
-            f"{sealed}: the store is encrypted at rest; give its master key with "
+            f"{encrypted}: the store is encrypted at rest; give its master key with "
             f"--master-key FILE{where}"
         )
 

@@ -67,7 +67,7 @@ def test_the_previous_key_counts_after_a_change(store: EncryptedStore) -> None:
     configure(store, in_file(another_key(store)), in_file(store.key_file))
     assert keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f").key == store.data_key
     # The one that is given is the only one.
-    with pytest.raises(SourceError, match=r"not sealed by the master key in .*another\.key"):
+    with pytest.raises(SourceError, match=r"not encrypted by the master key in .*another\.key"):
         keys_of(store, another_key(store)).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 
@@ -83,7 +83,7 @@ def test_wrong_and_missing_keys_are_told(store: EncryptedStore) -> None:
     with pytest.raises(SourceError, match=r"last_tikv\.toml names .*gone\.key, which is not here"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, in_file(another_key(store)), in_file(another_key(store)))
-    with pytest.raises(SourceError, match="not sealed by the master key in"):
+    with pytest.raises(SourceError, match="not encrypted by the master key in"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 

@@ -9,21 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft import sealed_kv
+from bkctl.cluster.raft import encrypted_kv
+from bkctl.cluster.raft.encrypted_kv import EncryptedKv
 from bkctl.cluster.raft.rocks_kv import RocksKv
-from bkctl.cluster.raft.sealed_kv import SealedKv
 from bkctl.cluster.stores import open_source
 from bkctl.errors import CorruptionError
 from bkctl.sst.writer import Compression, SstWriter
+from bkctl.store.encrypted_view import EncryptedView
 from bkctl.store.layout import locate
 from bkctl.store.open_view import open_database
-from bkctl.store.sealed_view import SealedView
 from bkctl.store.source import SourceOptions
 from bkctl.store.view import PinnedView
 from tests.commands.console import bkctl
 from tests.real.stores import truth, unpack
 from tests.store.at_rest import EncryptedStore, encrypt_store
-from tests.store.sealed import fill, plain_bytes_in, records_of
+from tests.store.encrypted import fill, plain_bytes_in, records_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
@@ -31,7 +31,7 @@ FAMILIES = ("default", "lock", "write", "raft")
 SECRET = b"applied-and-never-plain"
 
 
-def operate(kv: RocksKv | SealedKv, sst: Path, seed: int) -> list[object]:
+def operate(kv: RocksKv | EncryptedKv, sst: Path, seed: int) -> list[object]:
     """Random reads and writes; what was read."""
     rng, seen = random.Random(seed), list[object]()
 
@@ -64,7 +64,7 @@ def test_writes_are_read_and_last_as_rocksdb_has_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, piece: int
 ) -> None:
     seed = piece
-    monkeypatch.setattr(sealed_kv, "_PIECE", 20_000 if piece == 1 else piece)
+    monkeypatch.setattr(encrypted_kv, "_PIECE", 20_000 if piece == 1 else piece)
     fill(tmp_path / "plain" / "db")
     store = encrypt_store(Path(shutil.copytree(tmp_path / "plain", tmp_path / "sealed")))
     sst = tmp_path / "ingested.sst"
@@ -76,11 +76,11 @@ def test_writes_are_read_and_last_as_rocksdb_has_them(
     assert layout.at_rest is not None
     work = tmp_path / "work"
     work.mkdir()
-    with PinnedView(plain_layout) as plain, SealedView(layout, work) as sealed:
+    with PinnedView(plain_layout) as plain, EncryptedView(layout, work) as sealed:
         with plain.replaying() as folder:
             expected = operate(RocksKv(folder, plain.source), sst, seed)
         with sealed.replaying() as folder:
-            kv = SealedKv(folder, sealed.source, layout.at_rest.open)
+            kv = EncryptedKv(folder, sealed.source, layout.at_rest.open)
             kv.put("raft", b"zz", b"")
             kv.delete("raft", b"zz")
             with pytest.raises(CorruptionError, match="no column family 'other'"):

@@ -32,7 +32,7 @@ from bkctl.store.view_files import own_manifest
 _SINGLE_FILE = ".sst: "
 
 
-class SealedDatabase(Database):
+class EncryptedDatabase(Database):
     """A view whose files are encrypted; see Database. There is no RocksDB in it."""
 
     def __init__(self, db_dir: Path, source: Path, tables: Tables | None = None) -> None:

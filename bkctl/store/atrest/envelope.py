@@ -1,11 +1,11 @@
-"""The envelope of TiKV's dictionaries: a header with a checksum, and content that may be sealed.
+"""The envelope of TiKV's dictionaries: a header with a checksum, and content that may be encrypted.
 
     file      header (16) | content | log records (file.dict of version 2 only)
     header    version 1 or 2 (1) | reserved (3) | crc32 of the content (4, BE) | its size (8, BE)
 
-    sealed    EncryptedContent (bkctl/proto/encryptionpb.proto), by its metadata:
+    content   EncryptedContent (bkctl/proto/encryptionpb.proto), by its metadata:
               "method" is "plaintext", and the content is what it is
-              "method" is "aes256-gcm", "iv" 12 bytes, "aes_gcm_tag" 16 bytes; sealed by a master
+              "method" is "aes256-gcm", "iv" 12 bytes, "aes_gcm_tag" 16 bytes; encrypted by a master
               key, which "kms_vendor" and "kms_ciphertext_key" tell to be one that a KMS keeps
 
 Source: TiKV's components/encryption, encrypted_file/header.rs, master_key/{mem,metadata,kms}.rs.
@@ -63,8 +63,8 @@ def parse_header(data: bytes, path: Path) -> Header:
     return Header(data[0], crc32, size)
 
 
-def read_sealed(path: Path, master_keys: MasterKeys) -> bytes:
-    """What the sealed file at `path` holds; needs no key where it is sealed with none.
+def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
+    """What the encrypted file at `path` holds; needs no key where it is encrypted with none.
 
     Raises SourceError, naming it, for a file that the keys at hand do not open (a wrong key, none,
     one kept by a KMS), CorruptionError for one that is damaged.
@@ -80,44 +80,44 @@ def read_sealed(path: Path, master_keys: MasterKeys) -> bytes:
     header = parse_header(data, path)
     content = data[HEADER_SIZE:]
     header.check(content, path)
-    return unseal(content, path, master_keys)
+    return open_envelope(content, path, master_keys)
 
 
-def unseal(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
-    """What an EncryptedContent holds; see `read_sealed`."""
+def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
+    """What an EncryptedContent holds; see `read_envelope`."""
     try:
-        sealed = parse(encryptionpb_pb2.EncryptedContent, content)
+        encrypted = parse(encryptionpb_pb2.EncryptedContent, content)
     except CorruptionError as e:
         raise CorruptionError(f"{path}: {e}") from None
-    metadata = sealed.metadata
+    metadata = encrypted.metadata
     method = metadata.get("method")
     if method == _PLAINTEXT:
-        return sealed.content
+        return encrypted.content
     if method != _AES256_GCM:
         shown = "none" if method is None else ascii(method[:40].decode("utf-8", "replace"))
-        raise SourceError(f"{path}: sealed by the method {shown}, which bkctl does not know")
+        raise SourceError(f"{path}: encrypted by the method {shown}, which bkctl does not know")
     if "kms_vendor" in metadata or "kms_ciphertext_key" in metadata:
         vendor = metadata.get("kms_vendor", b"").decode("utf-8", "replace")
         raise SourceError(
-            f"{path}: sealed by a master key that a KMS keeps ({master_keys.kms_name(vendor)}), "
+            f"{path}: encrypted by a master key that a KMS keeps ({master_keys.kms_name(vendor)}), "
             "which bkctl does not ask for keys; back the store up through the cluster, or have "
-            "TiKV seal it by a key in a file"
+            "TiKV encrypt it by a key in a file"
         )
     nonce, tag = metadata.get("iv", b""), metadata.get("aes_gcm_tag", b"")
     if len(nonce) != _NONCE_SIZE or len(tag) != _TAG_SIZE:
         raise CorruptionError(f"{path}: its IV or tag is missing, or not of the right size")
-    return _decrypt(nonce, sealed.content + tag, path, master_keys)
+    return _decrypt(nonce, encrypted.content + tag, path, master_keys)
 
 
-def _decrypt(nonce: bytes, sealed: bytes, path: Path, master_keys: MasterKeys) -> bytes:
+def _decrypt(nonce: bytes, encrypted: bytes, path: Path, master_keys: MasterKeys) -> bytes:
     tried: Sequence[MasterKey] = master_keys.load(path)
     for key in tried:
         try:
-            return AESGCM(key.key).decrypt(nonce, sealed, None)
+            return AESGCM(key.key).decrypt(nonce, encrypted, None)
         except InvalidTag:
             continue
     names = " nor ".join(str(key.path) for key in tried)
     raise SourceError(
-        f"{path}: not sealed by the master key in {names}: the key is another store's, or an "
+        f"{path}: not encrypted by the master key in {names}: the key is another store's, or an "
         "older one; give the right one with --master-key"
     )

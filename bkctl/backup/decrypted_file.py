@@ -13,17 +13,17 @@ from bkctl.store.memory import MemoryFile
 _CHUNK = 1 << 20
 
 
-class Unsealed:
+class DecryptedFile:
     """A context manager: the plain file, in memory, is at `path` within the block."""
 
-    def __init__(self, sealed: FinishedSst, seal: Cipher) -> None:
-        """Decrypt the file `sealed`; raises StorageError."""
+    def __init__(self, staged: FinishedSst, staging_cipher: Cipher) -> None:
+        """Decrypt the file `staged`; raises StorageError."""
         self._digest = hashlib.sha256()
-        self._memory = MemoryFile(self._plain(sealed, seal))
-        self.path = sealed.path.with_name(f"{sealed.path.name}.plain")
+        self._memory = MemoryFile(self._plain(staged, staging_cipher))
+        self.path = staged.path.with_name(f"{staged.path.name}.plain")
         self.sha256 = self._digest.digest()
 
-    def __enter__(self) -> Unsealed:
+    def __enter__(self) -> DecryptedFile:
         self.path.unlink(missing_ok=True)
         self.path.symlink_to(self._memory.path)
         return self
@@ -32,13 +32,13 @@ class Unsealed:
         self.path.unlink(missing_ok=True)
         self._memory.close()
 
-    def _plain(self, sealed: FinishedSst, seal: Cipher) -> Iterator[bytes]:
-        context = seal.at(sealed.cipher_iv, 0)
+    def _plain(self, staged: FinishedSst, staging_cipher: Cipher) -> Iterator[bytes]:
+        context = staging_cipher.at(staged.cipher_iv, 0)
         try:
-            with sealed.path.open("rb", buffering=0) as file:
+            with staged.path.open("rb", buffering=0) as file:
                 while stored := file.read(_CHUNK):
                     plain = context.update(stored)
                     self._digest.update(plain)
                     yield plain
         except OSError as e:
-            raise StorageError(f"{sealed.path}: cannot be read ({e.strerror})") from None
+            raise StorageError(f"{staged.path}: cannot be read ({e.strerror})") from None

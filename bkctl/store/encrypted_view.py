@@ -9,7 +9,7 @@
       KEYS               link to a file in memory: what each file is encrypted with (`view_files`)
     bkctl-memory-…/      in memory: where RocksDB replays a piece of the logs, gone after that
 
-RocksDB cannot read such a view; bkctl's own readers decrypt what they read (`sealed_database`).
+RocksDB cannot read such a view; bkctl's own readers decrypt what they read (`encrypted_database`).
 RocksDB replays the logs all the same, a piece of them at a time (`log_pieces`), in memory: of a
 store with large logs, no more than a piece and what it is replayed into is there at a time.
 """
@@ -27,6 +27,7 @@ from bkctl.process.folders import making_files
 from bkctl.sst.format import is_magic
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.atrest.view_keys import encode_keys
+from bkctl.store.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted
 from bkctl.store.flush import FLUSH_BUFFER, LogFlusher
 from bkctl.store.layout import StoreLayout
 from bkctl.store.logs import OpenLog
@@ -34,7 +35,6 @@ from bkctl.store.manifest import LiveFile, ManifestState
 from bkctl.store.memory import MemoryFile, remove_memory_leftovers
 from bkctl.store.pinning import pieces_of
 from bkctl.store.pins import NamedManifest, no_entry
-from bkctl.store.sealed_writer import SealedWriter, log_pieces, write_sealed
 from bkctl.store.titan.log_entries import with_marked_indexes
 from bkctl.store.titan.manifest import FOLDER
 from bkctl.store.view import PinnedView
@@ -46,7 +46,7 @@ _MAGIC_SIZE = 8
 _PIECE = 3 * FLUSH_BUFFER // 4
 
 
-class SealedView(PinnedView):
+class EncryptedView(PinnedView):
     """See PinnedView; the files of its folder are to be opened with `ViewFiles`."""
 
     def __init__(
@@ -93,7 +93,7 @@ class SealedView(PinnedView):
         logs = {int(path.stem): path for path in sorted(self.db_dir.glob("*.log"))}
         batches = ((number, self._batches(path, number)) for number, path in logs.items())
         keys, cipher = self._keys, self._own_cipher
-        writer = SealedWriter(self.db_dir, keys, cipher, self.state, self.manifest)
+        writer = EncryptedWriter(self.db_dir, keys, cipher, self.state, self.manifest)
         last_sequence, added = self.state.last_sequence, list[LiveFile]()
         with LogFlusher(self.source, self._is_cancelled) as flusher:
             for piece in log_pieces(batches, _PIECE):
@@ -173,7 +173,7 @@ class SealedView(PinnedView):
         self._put_keys(self.db_dir, self._keys)
 
     def _write_manifest(self, folder: Path, manifest: str, content: Iterable[bytes]) -> None:
-        key = write_sealed(folder / manifest, content, self._own_cipher)
+        key = write_encrypted(folder / manifest, content, self._own_cipher)
         super()._name_manifest(folder, manifest)
         self._put_keys(folder, {**self._keys, manifest: key})
 

@@ -12,14 +12,14 @@ import pytest
 import rocksdict
 
 from bkctl.errors import StorageError
-from bkctl.store import flush, memory, sealed_database, sealed_view
+from bkctl.store import encrypted_database, encrypted_view, flush, memory
+from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.open_view import open_database
-from bkctl.store.sealed_database import SealedDatabase
 from bkctl.store.source import Source, SourceOptions
 from bkctl.store.tables import Tables
 from tests.commands.test_kill import wait_until_gone
 from tests.store.at_rest import encrypt_store
-from tests.store.sealed import (
+from tests.store.encrypted import (
     fill,
     options_of,
     plain_bytes_in,
@@ -45,7 +45,7 @@ def test_logs_are_replayed_a_piece_at_a_time(
     expected = read(SourceOptions(killed_store))
     size = sum(path.stat().st_size for path in (killed_store / "db").glob("*.log"))
     store = encrypt_store(killed_store)
-    monkeypatch.setattr(sealed_view, "_PIECE", 20_000)
+    monkeypatch.setattr(encrypted_view, "_PIECE", 20_000)
     flush_piece, in_memory = flush.LogFlusher.flush, list[int]()
 
     def flushed(self: flush.LogFlusher, folder: Path) -> None:
@@ -93,9 +93,9 @@ def deleted_ranges(tmp_path: Path) -> Path:
     return path.parent
 
 
-def whole_scan(source: Source) -> sealed_database.MemoryScan:
+def whole_scan(source: Source) -> encrypted_database.MemoryScan:
     """A scan of the family `write` by RocksDB alone."""
-    return sealed_database.MemoryScan(Tables(source.db_dir), source.path, "write", b"", b"\xff")
+    return encrypted_database.MemoryScan(Tables(source.db_dir), source.path, "write", b"", b"\xff")
 
 
 @pytest.mark.thorough
@@ -103,7 +103,7 @@ def whole_scan(source: Source) -> sealed_database.MemoryScan:
 def test_what_only_rocksdb_can_read_is_read_in_memory(
     deleted_ranges: Path, shared_memory: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    monkeypatch.setattr(sealed_database, "_PART_BYTES", part)
+    monkeypatch.setattr(encrypted_database, "_PART_BYTES", part)
     expected = read(SourceOptions(deleted_ranges))
     keys = dict(expected["write"])
     assert keys[b"z000055"] == b"again"
@@ -111,7 +111,7 @@ def test_what_only_rocksdb_can_read_is_read_in_memory(
     store = encrypt_store(deleted_ranges)
     with Source(options_of(store)) as source:
         database = open_database(source.db_dir, source.path)
-        assert isinstance(database, SealedDatabase)
+        assert isinstance(database, EncryptedDatabase)
         assert records_of(database) == expected
         for key in (b"z000009", b"z000015", b"z000055", b"z000210", b"z000222", b"z000300"):
             assert database.get("write", key) == keys.get(key)
@@ -139,7 +139,7 @@ def test_a_part_is_as_much_as_some_files_reach_into(
     plain_store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = encrypt_store(plain_store)
-    monkeypatch.setattr(sealed_database, "_PART_BYTES", 1)
+    monkeypatch.setattr(encrypted_database, "_PART_BYTES", 1)
     with Source(options_of(store)) as source:
         files = [file for file in source.live_files() if file.family == "write"]
         scan = whole_scan(source)

@@ -2,7 +2,7 @@
 
 RocksDB cannot open such a view. So writes are gathered in memory, and every so often are made a
 piece of a write-ahead log, which RocksDB replays in memory into a file that is encrypted into the
-view (`bkctl.store.sealed_writer`). Reads see the view, and what is gathered over it.
+view (`bkctl.store.encrypted_writer`). Reads see the view, and what is gathered over it.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.reader import SstReader
 from bkctl.sst.soundness import check_sound
 from bkctl.sst.source import FileReader
+from bkctl.store.encrypted_database import EncryptedDatabase
+from bkctl.store.encrypted_writer import EncryptedWriter, LogPiece
 from bkctl.store.flush import flush_here
-from bkctl.store.sealed_database import SealedDatabase
-from bkctl.store.sealed_writer import LogPiece, SealedWriter
 from bkctl.store.tables import Tables
 from bkctl.store.view_files import OWN, ViewFiles, note_added
 
@@ -30,7 +30,7 @@ _PUT, _DELETE = b"\x05", b"\x04"
 _SEQUENCE_SIZE, _COUNT_SIZE = 8, 4
 
 
-class SealedKv:
+class EncryptedKv:
     """See `bkctl.cluster.raft.kv.KvStore`; `finish` tells the view's own process what was added."""
 
     def __init__(self, db_dir: Path, source: Path, open_file: Callable[[Path], FileReader]) -> None:
@@ -44,7 +44,7 @@ class SealedKv:
         self._ids = {family.name: family.id for family in state.family_logs}
         keys = self._files.keys
         self._before = set(keys.items())
-        self._writer = SealedWriter(db_dir, keys, keys[OWN].cipher, state, source)
+        self._writer = EncryptedWriter(db_dir, keys, keys[OWN].cipher, state, source)
         self._pending: dict[str, dict[bytes, bytes | None]] = {name: {} for name in self._ids}
         self._sorted: dict[str, list[bytes]] = {}
         self._size = 0
@@ -147,9 +147,9 @@ class SealedKv:
         self._writer.add(files, max(last, state.last_sequence + count))
         self._database = self._open()
 
-    def _open(self) -> SealedDatabase:
+    def _open(self) -> EncryptedDatabase:
         tables = Tables(self._db_dir, self._files)
-        database = SealedDatabase(self._db_dir, self._source, tables)
+        database = EncryptedDatabase(self._db_dir, self._source, tables)
         # What is read of it may go on when there is a newer one.
         weakref.finalize(database, tables.close)
         return database

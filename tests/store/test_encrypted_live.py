@@ -14,7 +14,7 @@ from bkctl.store.atrest.dictionary import AtRest
 from bkctl.store.source import SourceOptions
 from tests.soak import some
 from tests.store.at_rest import INSERT, EncryptedStore, encrypt_store, record
-from tests.store.sealed import (
+from tests.store.encrypted import (
     fill,
     options_of,
     read,

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, SourceError
+from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.open_view import open_database
-from bkctl.store.sealed_database import SealedDatabase
 from bkctl.store.source import Source, SourceOptions
 from tests.soak import rounds
 from tests.store.at_rest import METHODS, EncryptedStore, encrypt_store
-from tests.store.sealed import (
+from tests.store.encrypted import (
     SECRET,
     options_of,
     plain_bytes_in,
@@ -43,7 +43,7 @@ def test_an_encrypted_store_reads_as_the_plain_one(
 def test_it_is_rocksdb_that_reads_plain_stores(plain_store: Path) -> None:
     with Source(SourceOptions(plain_store)) as source:
         database = open_database(source.db_dir, source.path)
-        assert not isinstance(database, SealedDatabase)
+        assert not isinstance(database, EncryptedDatabase)
         database.close()
 
 

@@ -68,7 +68,7 @@ def log_pieces(logs: Iterable[tuple[int, Iterable[bytes]]], size: int) -> Iterat
         yield LogPiece(batches, so_far)
 
 
-class SealedWriter:
+class EncryptedWriter:
     """Writes into the folder of a view.
 
     `keys` are those of its files, and are kept up to date; `cipher` encrypts new files. `manifest`
@@ -116,7 +116,7 @@ class SealedWriter:
             blocks = read_blocks(before.read_at, before.size)
             content = with_files(blocks, self._manifest, files, state, next(self._numbers))
             path.unlink()
-            key = self._keys[path.name] = write_sealed(path, content, self._cipher)
+            key = self._keys[path.name] = write_encrypted(path, content, self._cipher)
         with open_plain(path, key) as after:
             self.state = read_manifest(read_blocks(after.read_at, after.size), self._manifest)
 
@@ -126,11 +126,11 @@ class SealedWriter:
         target = self._db_dir / own.name
         with making_files(target), FileReader(folder / file.name) as plain:
             pieces = pieces_of(plain.fileno(), file.size)
-            self._keys[own.name] = write_sealed(target, pieces, self._cipher)
+            self._keys[own.name] = write_encrypted(target, pieces, self._cipher)
         return own
 
 
-def write_sealed(path: Path, content: Iterable[bytes], cipher: Cipher) -> FileKey:
+def write_encrypted(path: Path, content: Iterable[bytes], cipher: Cipher) -> FileKey:
     """Write a new file, encrypted with an IV of its own; OSError."""
     key = FileKey(cipher, new_iv())
     context = cipher.at(key.iv, 0)
