@@ -1,8 +1,8 @@
 """Takes one backup from beginning to end.
 
 1. open     the store, pinned; the repository, locked
-2. settle   the regions; where they changed meanwhile, stores are pinned again
-3. follow   the backup to go on from, which settles the window and the name
+2. check    the regions; where they changed meanwhile, stores are pinned again
+3. follow   the backup to go on from, which fixes the window and the name
 4. plan     the ranges to read
 5. claim    the name, or take an unfinished backup up again
 6. run      the ranges on the workers
@@ -41,11 +41,10 @@ from bkctl.backup.named_window import with_window
 from bkctl.backup.opening import Opened, open_request
 from bkctl.backup.outcome import lineages_of, make_meta, make_report, refusal_report
 from bkctl.backup.pace import PaceNotes
-from bkctl.backup.parts import count_whole, span_of
 from bkctl.backup.peek import peek_schemas
-from bkctl.backup.planning import Settled, plan_reads
+from bkctl.backup.planning import CheckedPlan, plan_reads
 from bkctl.backup.proof import RAW, prove
-from bkctl.backup.replan import settle, wanted_by
+from bkctl.backup.replan import plan_and_check, wanted_by
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.resume import (
     BY_TABLE,
@@ -60,6 +59,7 @@ from bkctl.backup.run import RunResult
 from bkctl.backup.salvage import SUFFIX, lost_settings, take_losses
 from bkctl.backup.schemas import with_schemas
 from bkctl.backup.scope import Scope
+from bkctl.backup.spans import count_whole, span_of
 from bkctl.backup.stored_safe_point import point_to_ask
 from bkctl.backup.workers import backup_workers
 from bkctl.cluster.stores import Stores
@@ -122,7 +122,7 @@ def take_backup(
         request = with_window(request, opened, _store_id(request, opened.stores), context)
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         scope = scope_of(request.scope, ident.api_version, opened.stores.path)
-        found = settle(opened, wanted_by(request, scope, store_id, is_cancelled))
+        found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
         # What is proven of the stores is to be true of them as they are read.
         job = _follow(request, scope, opened.stores, storage, begun, notify)
         if request.tables is not None:
@@ -156,7 +156,7 @@ def _foretold(read: ReadPlan) -> str:
     )
 
 
-def _limited(job: Job, found: Settled, context: RunContext) -> Scope:
+def _limited(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
     """The scope, limited to the keys of the tables that are asked for."""
     request = job.request
     assert request.tables is not None
@@ -219,7 +219,7 @@ def _follow(
     begun: float,
     notify: Callable[[str], None],
 ) -> Job:
-    """Settle the window and the name, where those are to be found in the repository."""
+    """Fix the window and the name, where those are to be found in the repository."""
     store_id = _store_id(request, stores)
     subject = subject_of(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
@@ -309,7 +309,7 @@ def keep_from_gc(
 ) -> str:
     """Hold collection back, if that is asked for; why it may have taken what changed since a base.
 
-    To be called once the window is settled and the store is pinned. `stored_point` is the safe
+    To be called once the window is fixed and the store is pinned. `stored_point` is the safe
     point that the store itself tells, where nobody else is asked. Raises UsageError where it has
     taken what nothing else tells of.
     """

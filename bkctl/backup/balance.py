@@ -1,7 +1,7 @@
 """Splits ranges that are large, so that all workers stay busy to the end.
 
 The cuts are keys at which the store's own files begin: their sizes tell how much lies between, and
-nothing has to be read for it. The parts of a range tile it exactly; each has files of its own.
+nothing has to be read for it. The pieces of a range tile it exactly; each has files of its own.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from bkctl.regions.plan import BackupRange, to_raw_key
 from bkctl.store.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 
-MIN_PART_SIZE = 64 << 20
-_PARTS_PER_JOB = 8
-_LAST_PARTS_PER_JOB = 4
+MIN_PIECE_SIZE = 64 << 20
+_PIECES_PER_JOB = 8
+_LAST_PIECES_PER_JOB = 4
 
 
 def balance(
     ranges: Iterable[BackupRange],
     files: Iterable[LiveFile],
     jobs: int,
-    min_part_size: int = MIN_PART_SIZE,
+    min_piece_size: int = MIN_PIECE_SIZE,
     blobs: Sequence[BlobFileMeta] = (),
 ) -> list[BackupRange]:
     """Cut those of `ranges` that hold more than their share of the files' bytes.
@@ -40,17 +40,17 @@ def balance(
         return ranges
     sizes = Sizes(files, blobs)
     inside = list(map(sizes.of, ranges))
-    share = max(min_part_size, sum(inside) // (jobs * _PARTS_PER_JOB))
-    parts: list[BackupRange] = []
+    share = max(min_piece_size, sum(inside) // (jobs * _PIECES_PER_JOB))
+    pieces: list[BackupRange] = []
     left = sum(inside)
     for brange, size in zip(ranges, inside, strict=True):
         # Towards the end they get smaller: while one worker is at the last, the others wait.
-        own_share = min(share, max(min_part_size, left // (jobs * _LAST_PARTS_PER_JOB)))
+        own_share = min(share, max(min_piece_size, left // (jobs * _LAST_PIECES_PER_JOB)))
         left -= size
         # What a hash is of cannot be cut without losing it.
         count = 1 if brange.content else size // own_share
-        parts += _split(brange, sizes, size / count) if count > 1 else [brange]
-    return parts
+        pieces += _split(brange, sizes, size / count) if count > 1 else [brange]
+    return pieces
 
 
 class Sizes:
@@ -100,15 +100,15 @@ class Sizes:
         return bisect_left(self.keys, start)
 
 
-def _split(brange: BackupRange, sizes: Sizes, part_size: float) -> Iterator[BackupRange]:
-    start, cut_at = brange.start_key, part_size
+def _split(brange: BackupRange, sizes: Sizes, piece_size: float) -> Iterator[BackupRange]:
+    start, cut_at = brange.start_key, piece_size
     for data_key, before in sizes.keys_behind(brange.data_start_key, brange.data_end_key):
         cut = _encoded_key(data_key, brange.is_raw)
         if before < cut_at or cut is None or cut <= start:
             continue
         yield replace(brange, start_key=start, end_key=cut)
         # Sizes are counted from the range's start, so that errors do not add up.
-        start, cut_at = cut, (before // part_size + 1) * part_size
+        start, cut_at = cut, (before // piece_size + 1) * piece_size
     yield replace(brange, start_key=start)
 
 

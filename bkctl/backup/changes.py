@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.raft.at_hand import StoreAtHand
+from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.keys import TS_SIZE, decode_ts
@@ -87,12 +87,12 @@ def _is_read_whole(brange: BackupRange) -> bool:
     return brange.takes_all or brange.is_compared
 
 
-FindChanges = Callable[[StoreAtHand, Sequence[BackupRange], int, int], Changes]
+FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
 """Does what `find_changes` does, wherever the store is."""
 
 
 def find_changes_here(
-    source: StoreAtHand, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+    source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
     """See FindChanges: for stores of this machine."""
     assert isinstance(source, Source)
@@ -101,7 +101,7 @@ def find_changes_here(
 
 def without_unchanged(
     plan: Plan,
-    source: StoreAtHand,
+    source: OpenStore,
     start_ts: int,
     end_ts: int,
     find: FindChanges = find_changes_here,

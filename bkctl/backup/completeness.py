@@ -29,7 +29,7 @@ from bkctl.store.last_write import state_of_files
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base
     from bkctl.backup.job import Job, ReadPlan
-    from bkctl.cluster.raft.at_hand import StoreAtHand
+    from bkctl.cluster.raft.open_store import OpenStore
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
 
@@ -60,16 +60,16 @@ def with_states(job: Job, read: ReadPlan) -> ReadPlan:
     scope = job.scope
     end_ts = scope.end_ts
     if not scope.has_plain_keys and _known_end(job, MAX_TS) >= end_ts:
-        unsettled = KeySet.of(keys for keys, _ in _lowered(job, read, end_ts))
-        if not unsettled:
+        incomplete = KeySet.of(keys for keys, _ in _lowered(job, read, end_ts))
+        if not incomplete:
             return read
     else:
-        unsettled = ALL_KEYS
+        incomplete = ALL_KEYS
     state = (_state_of(job),)
 
     def marked(brange: BackupRange) -> BackupRange:
         keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
-        return replace(brange, as_of=state) if unsettled.within(keys) else brange
+        return replace(brange, as_of=state) if incomplete.within(keys) else brange
 
     plan = replace(read.plan, ranges=tuple(map(marked, read.plan.ranges)))
     return replace(read, plan=plan)
@@ -134,7 +134,7 @@ def is_older(stores: Stores, base: Base) -> bool:
     )
 
 
-def _alive_at(source: StoreAtHand, begun: float) -> int:
+def _alive_at(source: OpenStore, begun: float) -> int:
     """When a store was surely still written to, as a TSO."""
     written_at = begun if source.is_live else source.written_at or begun
     return compose(int(min(begun, written_at) * 1000))

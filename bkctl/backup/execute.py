@@ -20,12 +20,12 @@ from bkctl.backup.failure import RangeFailure
 from bkctl.backup.job import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.joining import join, members_of
 from bkctl.backup.opening import Opened, open_request
-from bkctl.backup.parts import Span, by_view, keys_span, left_of, span_of
 from bkctl.backup.planning import plan_reads
-from bkctl.backup.replan import settle, wanted_by
+from bkctl.backup.replan import plan_and_check, wanted_by
+from bkctl.backup.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.run import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
 from bkctl.backup.salvage import SUFFIX, give_up, hide
-from bkctl.backup.settling import AskCluster, settle_locks
+from bkctl.backup.spans import Span, by_view, keys_span, left_of, span_of
 from bkctl.backup.stored_safe_point import refuse_collected
 from bkctl.backup.task import BackupTask
 from bkctl.backup.wait import Again, wait_for_locks
@@ -80,7 +80,7 @@ def _pass_locks(result: RunResult, job: Job, again: Again, context: RunContext) 
     if job.is_part:
         return result  # it is taken again as a whole
 
-    def settled(result: RunResult) -> RunResult:
+    def resolved(result: RunResult) -> RunResult:
         if request.cluster is None or not request.resolve_locks:
             return result
         ask = AskCluster(
@@ -91,13 +91,13 @@ def _pass_locks(result: RunResult, job: Job, again: Again, context: RunContext) 
             notify=context.notify,
             is_cancelled=context.is_cancelled,
         )
-        return settle_locks(result, ask, again, context.is_cancelled)
+        return resolve_locks(result, ask, again, context.is_cancelled)
 
-    result = settled(result)
+    result = resolved(result)
     if request.wait_locks is None:
         return result
     return wait_for_locks(
-        result, request.wait_locks, lambda ranges: settled(again(ranges)), context.is_cancelled
+        result, request.wait_locks, lambda ranges: resolved(again(ranges)), context.is_cancelled
     )
 
 
@@ -162,7 +162,7 @@ def _decide(
     routes = (
         None if home is None else list(left_of(_routes(home, job.request.allow_minority), lost))
     )
-    return context.executor.settle_locks(task, ranges, stores, routes)
+    return context.executor.route_locks(task, ranges, stores, routes)
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
@@ -240,10 +240,12 @@ class _Again(Struct, frozen=True):
             except UsageError as e:
                 # It came so far while locks were waited for.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
-            found = settle(opened, wanted_by(job.request, job.scope, job.store_id, cancelled))
+            found = plan_and_check(
+                opened, wanted_by(job.request, job.scope, job.store_id, cancelled)
+            )
             job = replace(job, stores=opened.stores, reads_all=True)
             read = plan_reads(job, found, executor.find_changes)
-            split = [(brange, parts_of(brange, read.ranges)) for brange in ranges]
+            split = [(brange, pieces_of(brange, read.ranges)) for brange in ranges]
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views)
@@ -264,7 +266,7 @@ def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailu
     return RangeFailure(brange, EPOCH_NOT_MATCH, message)
 
 
-def parts_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
+def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
     """The same keys as a plan reads them now, by its `ranges`; none where it does not read all."""
     end = brange.data_end_key
     first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
@@ -290,7 +292,7 @@ def _balanced(
         elif job.base.sums:
             own = cut_by_sums(own, job.base.sums)
         reads, jobs = read.reads[view], context.executor.jobs_in(view)
-        parts = balance(own, reads.files, jobs, request.part_size, reads.blobs)
+        parts = balance(own, reads.files, jobs, request.piece_size, reads.blobs)
         if request.batch_size is None:
             parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
         found += parts

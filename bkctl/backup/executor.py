@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from bkctl.backup.changes import Changes
 from bkctl.backup.task import BackupTask
-from bkctl.cluster.raft.at_hand import StoreAtHand
+from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.cluster.stores import Stores
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange
@@ -53,7 +53,7 @@ class Executor(Runner, Protocol):
         """See `bkctl.cluster.stores.open_stores`; stores that forgot files are refused, too."""
 
     def find_changes(
-        self, source: StoreAtHand, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
         """See `bkctl.backup.changes.find_changes`."""
 
@@ -66,7 +66,7 @@ class Executor(Runner, Protocol):
     def staff(self, parts: int) -> int:
         """Make ready for work of so many parts; how many jobs run at once then."""
 
-    def settle_locks(
+    def route_locks(
         self,
         task: BackupTask,
         ranges: Sequence[BackupRange],

@@ -20,7 +20,7 @@ from bkctl.errors import ClusterError, UsageError
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from bkctl.backup.settling import LivingCluster
+    from bkctl.backup.resolve_locks import LivingCluster
     from bkctl.tikv.pd import PdClient
 
 HELD_SECONDS = 300

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.backup.parts import Span, finished_span, span_of
+from bkctl.backup.spans import Span, finished_span, span_of
 from bkctl.repository.archive.names import CHECKPOINT_FOLDER
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class RunContext(Struct, frozen=True):
 
 
 class Job(Struct, frozen=True):
-    """A backup whose `scope` and name are settled; `begun` is in unix seconds.
+    """A backup whose `scope` and name are fixed; `begun` is in unix seconds.
 
     With `resumes` the unfinished backup of that name is taken up. With `reads_all` an incremental
     one also reads what cannot have changed.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.backup.peek import peek_schemas
-from bkctl.backup.replan import settle, wanted_by
+from bkctl.backup.replan import plan_and_check, wanted_by
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def with_window(
     if request.read_window is None:
         return request
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
-    found = settle(opened, wanted_by(request, scope, store_id, context.is_cancelled))
+    found = plan_and_check(opened, wanted_by(request, scope, store_id, context.is_cancelled))
     with peek_schemas(
         opened.stores,
         found.regions,

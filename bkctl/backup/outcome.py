@@ -14,10 +14,10 @@ from bkctl.backup.completeness import with_through
 from bkctl.backup.contents import since_base
 from bkctl.backup.cover import taken_in_full, told_apart, without
 from bkctl.backup.job import Job, ReadPlan
-from bkctl.backup.parts import span_of, whole_of
 from bkctl.backup.proof import lineage_of
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.run import RunResult
+from bkctl.backup.spans import span_of, whole_of
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.plan import to_raw_key

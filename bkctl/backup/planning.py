@@ -11,8 +11,8 @@ from bkctl.backup.changes import FindChanges, find_changes_here, without_unchang
 from bkctl.backup.cover import cover_of, limited_to, since_base, told_apart, without
 from bkctl.backup.failure import RangeFailure
 from bkctl.backup.job import Job, ReadPlan, StoreReads
-from bkctl.backup.parts import by_view
 from bkctl.backup.replica_statuses import chosen_notes, find_troubles, replica_notes
+from bkctl.backup.spans import by_view
 from bkctl.backup.task import View
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
@@ -24,7 +24,7 @@ from bkctl.store.ident import API_V1
 from bkctl.tidb.keys import META, META_END
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.at_hand import StoreAtHand
+    from bkctl.cluster.raft.open_store import OpenStore
     from bkctl.cluster.regions import ClusterRegions
     from bkctl.cluster.stores import Stores
     from bkctl.regions.region_map import Origin, RegionMap, Skipped
@@ -39,7 +39,7 @@ class Regions(Struct, frozen=True):
     chosen: ClusterRegions | None = None
 
 
-class Settled(Struct, frozen=True):
+class CheckedPlan(Struct, frozen=True):
     """A plan, and what of it the stores are not to be read for.
 
     `notes` say how often it was made again, and by whose word.
@@ -68,7 +68,7 @@ def plan_regions(
 
 def plan_reads(
     job: Job,
-    found: Settled,
+    found: CheckedPlan,
     find: FindChanges = find_changes_here,
     lost: Sequence[UncoveredKeys] = (),
 ) -> ReadPlan:
@@ -186,7 +186,7 @@ def reads_of(
     return _joined(plan, parts), tuple(reads)
 
 
-def view_of(source: StoreAtHand, store_id: int) -> View:
+def view_of(source: OpenStore, store_id: int) -> View:
     """What workers open of a store to read all of it."""
     return View(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
@@ -237,7 +237,7 @@ def find_refused(
     return [first[key] for key in sorted(first)]
 
 
-def _notes(origin: Origin, source: StoreAtHand) -> list[str]:
+def _notes(origin: Origin, source: OpenStore) -> list[str]:
     if source.is_log_ignored:
         return [
             "the raft log was not read (--raft-log ignore): acknowledged writes that were not "

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.planning import Regions, Settled, find_refused, plan_regions
+from bkctl.backup.planning import CheckedPlan, Regions, find_refused, plan_regions
 from bkctl.regions.check import EPOCH_NOT_MATCH, NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.renew import Renewed, renew
 
@@ -68,7 +68,7 @@ def wanted_by(
     )
 
 
-def settle(opened: Opened, wanted: Wanted) -> Settled:
+def plan_and_check(opened: Opened, wanted: Wanted) -> CheckedPlan:
     """Plan, and again while that may help; raises what the loader, and opening stores, do."""
     found = _plan(_regions_of(opened.stores, wanted), opened.stores, wanted)
     if found.regions.region_map.origin != "pd":
@@ -94,11 +94,11 @@ def settle(opened: Opened, wanted: Wanted) -> Settled:
     return replace(found, notes=tuple(notes))
 
 
-def _is_outdated(found: Settled) -> bool:
+def _is_outdated(found: CheckedPlan) -> bool:
     return bool(found.plan.gaps) or _is_contradicted(found)
 
 
-def _is_contradicted(found: Settled) -> bool:
+def _is_contradicted(found: CheckedPlan) -> bool:
     return any(each.kind in _CHANGED for each in found.refused)
 
 
@@ -110,9 +110,9 @@ def _regions_of(stores: Stores, wanted: Wanted) -> Regions:
     return Regions(region_map, tuple(passed_over))
 
 
-def _plan(regions: Regions, stores: Stores, wanted: Wanted) -> Settled:
+def _plan(regions: Regions, stores: Stores, wanted: Wanted) -> CheckedPlan:
     plan = plan_regions(regions, wanted.window, wanted.store_id, is_raw=wanted.is_raw)
-    return Settled(regions, plan, tuple(find_refused(plan, regions, stores, wanted.store_id)))
+    return CheckedPlan(regions, plan, tuple(find_refused(plan, regions, stores, wanted.store_id)))
 
 
 def _wait(wanted: Wanted) -> None:
@@ -122,8 +122,8 @@ def _wait(wanted: Wanted) -> None:
 
 
 def _by_own_records(
-    found: Settled, stores: Stores, wanted: Wanted
-) -> tuple[Settled, tuple[str, ...]]:
+    found: CheckedPlan, stores: Stores, wanted: Wanted
+) -> tuple[CheckedPlan, tuple[str, ...]]:
     """The plan by the store's own records where those prove it, and notes that say so."""
     source = stores.first
     if wanted.store_id is None or wanted.store_id != source.ident.store_id:

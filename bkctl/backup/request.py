@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from bkctl.backup.balance import MIN_PART_SIZE
+from bkctl.backup.balance import MIN_PIECE_SIZE
+from bkctl.backup.resolve_locks import LivingCluster
 from bkctl.backup.scope import Scope
-from bkctl.backup.settling import LivingCluster
 from bkctl.backup.task import DEFAULT_SST_MAX_SIZE
 from bkctl.backup.wait import Timeout
 from bkctl.cluster.regions import RecordSource
@@ -72,7 +72,7 @@ class BackupRequest(Struct, frozen=True):
 
     `read_window` gives the keys of the scope, where those depend on what tables are called.
 
-    `part_size` is what ranges are not cut below, to be done by several workers. Each takes
+    `piece_size` is what ranges are not cut below, to be done by several workers. Each takes
     `batch_size` ranges at a time, by default eight, or more small ones, of which neighbours are
     joined (`bkctl.backup.joining`).
     """
@@ -100,7 +100,7 @@ class BackupRequest(Struct, frozen=True):
     cluster: LivingCluster | None = None
     cipher: Cipher | None = None
     allow_gaps: bool = False
-    part_size: int = MIN_PART_SIZE
+    piece_size: int = MIN_PIECE_SIZE
     others: tuple[SourceOptions, ...] = ()
     chooses: bool = False
     allow_minority: bool = False

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.parts import Span, covers, finished_span
 from bkctl.backup.proof import was_put_back
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.scope import Scope
+from bkctl.backup.spans import Span, covers, finished_span
 from bkctl.codec.json_struct import decode
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange

@@ -16,8 +16,8 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from bkctl.backup.failure import RangeFailure
-from bkctl.backup.parts import keys_span
 from bkctl.backup.run import RunResult
+from bkctl.backup.spans import keys_span
 from bkctl.backup.wait import LOCKED, joined
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl.backup.job import Job
-    from bkctl.backup.parts import Span
-    from bkctl.backup.planning import Settled
+    from bkctl.backup.planning import CheckedPlan
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.cluster.raft.at_hand import StoreAtHand
+    from bkctl.backup.spans import Span
+    from bkctl.cluster.raft.open_store import OpenStore
     from bkctl.mvcc.lost_keys import Interval
     from bkctl.mvcc.lost_values import LostValues
     from bkctl.regions.plan import BackupRange
@@ -65,8 +65,8 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
 
 
 def take_losses(
-    job: Job, found: Settled, is_cancelled: Callable[[], bool]
-) -> tuple[Settled, tuple[UncoveredKeys, ...]]:
+    job: Job, found: CheckedPlan, is_cancelled: Callable[[], bool]
+) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
     """The plan, and what it is to do without, where that is asked for.
 
     That are the keys of damaged files, and regions whose raft logs cannot be applied.
@@ -178,7 +178,7 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
     return {"skip-damaged (a hash of the lost keys)": digest.hexdigest()[:16]}
 
 
-def hide(lost: Iterable[Span], scope: Scope, source: StoreAtHand) -> Path:
+def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
     """Write down for workers of which data keys no records are to be read."""
     from bkctl.store.hidden import HiddenKeys
 

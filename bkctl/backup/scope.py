@@ -1,4 +1,4 @@
-"""What of a store's data a backup is of: as it was asked for, or as that was settled."""
+"""What of a store's data a backup is of: as it was asked for, or as that was fixed."""
 
 from __future__ import annotations
 

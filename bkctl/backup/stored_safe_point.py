@@ -29,7 +29,7 @@ from bkctl.tidb.schemas import SchemaReader, TableInfo
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.cluster.raft.at_hand import StoreAtHand
+    from bkctl.cluster.raft.open_store import OpenStore
     from bkctl.cluster.stores import Stores
 
 _NAME = b"tikv_gc_safe_point"
@@ -104,7 +104,7 @@ def parse_time(text: str) -> int | None:
 class _Latest:
     """The newest values of a store's transactional keys, locks set aside."""
 
-    def __init__(self, source: StoreAtHand) -> None:
+    def __init__(self, source: OpenStore) -> None:
         self._source = source
 
     def pairs(self, start: bytes, end: bytes) -> Pairs:

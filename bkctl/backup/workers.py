@@ -13,7 +13,7 @@ from bkctl.backup.orphans import refuse_forgotten_files
 from bkctl.backup.routes import NAME as ROUTES
 from bkctl.backup.routes import encode_routes
 from bkctl.backup.task import BackupTask
-from bkctl.cluster.raft.at_hand import StoreAtHand
+from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
@@ -94,7 +94,7 @@ class LocalExecutor:
         return stores
 
     def find_changes(
-        self, source: StoreAtHand, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
         """See Executor."""
         return find_changes_here(source, ranges, start_ts, end_ts)
@@ -113,7 +113,7 @@ class LocalExecutor:
         self.pool.adjust_with(jobs)
         return jobs
 
-    def settle_locks(
+    def route_locks(
         self,
         task: BackupTask,
         ranges: Sequence[BackupRange],

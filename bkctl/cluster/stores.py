@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.choice import Choice
 from bkctl.cluster.election import Candidate, Election
-from bkctl.cluster.raft.at_hand import StoreAtHand
+from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
@@ -40,7 +40,7 @@ class Stores:
 
     def __init__(
         self,
-        sources: Iterable[StoreAtHand],
+        sources: Iterable[OpenStore],
         choices: dict[int, Choice] | None,
         *,
         allow_minority: bool,
@@ -48,7 +48,7 @@ class Stores:
         """With `allow_minority`, the choices are those of the newest logs at hand."""
         self.choices = choices
         self._allow_minority = allow_minority
-        self.sources: tuple[StoreAtHand, ...] = tuple(sources)
+        self.sources: tuple[OpenStore, ...] = tuple(sources)
 
     def __enter__(self) -> Stores:
         return self
@@ -62,7 +62,7 @@ class Stores:
             source.close()
 
     @property
-    def first(self) -> StoreAtHand:
+    def first(self) -> OpenStore:
         """The store that was named first: the only one, mostly."""
         return self.sources[0]
 
@@ -171,7 +171,7 @@ class LocalStores(Stores):
             elif len(own) > 1 or self._elect is not None:
                 raise no_raft_log(own[replayers.index(None)].path)
         for source in own:
-            source.settle()
+            source.finish_opening()
 
 
 def options_of(options: Sequence[SourceOptions]) -> list[SourceOptions]:

@@ -225,9 +225,9 @@ def backup(
         naming_region_map(choice := region_map or "store"),
     ):
         from bkctl.backup.request import BackupRequest
+        from bkctl.backup.resolve_locks import LivingCluster
         from bkctl.backup.salvage import check_salvage
         from bkctl.backup.scope import Scope
-        from bkctl.backup.settling import LivingCluster
         from bkctl.backup.wait import Timeout
         from bkctl.storage.url import load_backend
         from bkctl.store.layout import is_in_use

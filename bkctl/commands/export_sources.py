@@ -73,7 +73,7 @@ def stores_to_read(
     from bkctl.codec.tso import parse_timestamp
     from bkctl.commands.window_options import check_clock
     from bkctl.restore.export.place import folder_of
-    from bkctl.restore.export.request import PART_SIZE
+    from bkctl.restore.export.request import PIECE_SIZE
     from bkctl.store.layout import is_in_use
 
     first, *others = access.openings(
@@ -95,7 +95,7 @@ def stores_to_read(
         scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
         store_id=store_id,
         jobs=request.jobs,
-        part_size=PART_SIZE,
+        piece_size=PIECE_SIZE,
         resolve_locks=not any(is_in_use(each.path) for each in (first, *others)) and not raw.raw,
         schemas=False,
         allow_gaps=request.allow_gaps,

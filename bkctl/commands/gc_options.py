@@ -11,7 +11,7 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.gc_hold import GcHold
-    from bkctl.backup.settling import LivingCluster
+    from bkctl.backup.resolve_locks import LivingCluster
 
 
 class GarbageCollection(Group, frozen=True):

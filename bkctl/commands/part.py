@@ -118,7 +118,7 @@ def _end(outcome: PartOutcome, signum: int, *, waited: bool) -> None:
     if report.errors:
         kinds = {error.kind for error in report.errors}
         raise typer.Exit(4 if kinds == {"key_is_locked"} else 3)
-    if waited and not outcome.is_settled:
+    if waited and not outcome.is_elected:
         log.warning("wait", "--wait is over, and what is left of this store depends on others")
         raise typer.Exit(3)
 

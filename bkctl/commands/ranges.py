@@ -229,14 +229,14 @@ def _make_plan(
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
     from bkctl.backup.planning import Regions, plan_regions
-    from bkctl.backup.replan import Wanted, settle
+    from bkctl.backup.replan import Wanted, plan_and_check
 
     if opened is None:
         region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
         regions = Regions(region_map, tuple(without_data))
         return _Shown(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
     load = region_map_loader(choice, asked_id, pd, tls)
-    found = settle(opened, Wanted(load, keys, store_id, plain, choice == "pd"))
+    found = plan_and_check(opened, Wanted(load, keys, store_id, plain, choice == "pd"))
     stores = opened.stores
     for note in found.notes:
         log.info("planned", note)

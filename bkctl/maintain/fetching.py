@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
-from bkctl.maintain.at_hand import FilesAtHand
+from bkctl.maintain.local_files import FilesAtHand
 from bkctl.maintain.verify.file import Finding
 from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.mvcc.keys import MAX_TS

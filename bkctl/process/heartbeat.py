@@ -1,8 +1,8 @@
 """Signs of life that a worker process gives to its parent, and what it says it has in hand.
 
 What gives them asks `beat`, `waiting` and `note` here, in whatever process it runs: they do nothing
-where no signs are wanted. Only a worker's main thread can beat: while it is stuck in a library, no
-other thread does so in its place.
+where no heartbeats are wanted. Only a worker's main thread can beat: while it is stuck in a
+library, no other thread does so in its place.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _given: Heartbeats | None = None
 
 
 def adopt(given: Heartbeats) -> None:
-    """In a worker: these are the signs that its main thread gives from now on."""
+    """In a worker: these are the heartbeats that its main thread gives from now on."""
     global _given
     given.own()
     _given = given
@@ -58,7 +58,7 @@ def note(text: str) -> None:
 
 
 def result_of(future: Future[_T]) -> _T:
-    """A future's result, waited for as long as it takes, with signs of life meanwhile."""
+    """A future's result, waited for as long as it takes, with heartbeats meanwhile."""
     from concurrent.futures import wait
 
     while _given is not None and not wait([future], BEAT_SECONDS).done:
@@ -67,7 +67,7 @@ def result_of(future: Future[_T]) -> _T:
 
 
 class Watchdog:
-    """Watches over one worker's signs, by a clock in seconds."""
+    """Watches over one worker's heartbeats, by a clock in seconds."""
 
     def __init__(self, heartbeat: Heartbeats, clock: Callable[[], float]) -> None:
         self._heartbeats, self._clock = heartbeat, clock

@@ -1,4 +1,4 @@
-"""Memory that a worker process shares with its parent, and the signs of life that lie there.
+"""Memory that a worker process shares with its parent, and the heartbeats that lie there.
 
 They outlive the worker and cost it no message:
 
@@ -41,7 +41,7 @@ class _Shared(ctypes.Structure):
 
 
 class Heartbeats:
-    """One worker's signs, made by its parent and given to it at its start."""
+    """One worker's heartbeats, made by its parent and given to it at its start."""
 
     def __init__(self) -> None:
         self._shared: Any = shared(_Shared)

@@ -74,7 +74,7 @@ def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_i
         told = list(region_map.within(record.start_key, record.end_key))
         if _follows(record, told, old, gone):
             usable[record.id] = record, told
-    _settle(old, usable)
+    _keep_whole(old, usable)
     if not usable:
         return Renewed(region_map)
     kept = [region for region in region_map.regions if region.id not in old]
@@ -145,7 +145,7 @@ def _is_covered(region: Region, by: Sequence[Region]) -> bool:
     return bool(region.end_key) and at >= region.end_key
 
 
-def _settle(old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]) -> None:
+def _keep_whole(old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]) -> None:
     """Leave what replaces, and is replaced, as a whole."""
     is_less = True
     while is_less:

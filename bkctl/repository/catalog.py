@@ -133,10 +133,10 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
             f"{storage.url}: holds {len(folders)} folders, and a repository {MAX_FOLDERS} at most; "
             "give the URL of one below it"
         )
-    shelf = _Shelf(storage)
-    backups = read_many(shelf.take_up if to_show else shelf.take_sound, folders)
-    if backups and all(shelf.failures.get(backup.name) for backup in backups):
-        raise shelf.failures[backups[0].name]
+    summaries = _Summaries(storage)
+    backups = read_many(summaries.take_up if to_show else summaries.take_sound, folders)
+    if backups and all(summaries.failures.get(backup.name) for backup in backups):
+        raise summaries.failures[backups[0].name]
     return Catalog.of(storage.url, backups)
 
 
@@ -145,7 +145,7 @@ def backup_folders(storage: Storage) -> list[str]:
     return [name for name in storage.list_folders() if _is_usable(name)]
 
 
-class _Shelf:
+class _Summaries:
     """Summaries of a repository's folders, and how much memory their texts take together."""
 
     def __init__(self, storage: Storage) -> None:

@@ -42,8 +42,8 @@ class Life(Enum):
 class Holder(Struct, frozen=True):
     """A lock's content; what another program wrote there leaves fields empty or 0.
 
-    `heartbeat` counts signs of life. With `is_clearing` it has taken over a dead one's lock only to
-    remove it. Times are the holder's own clock's, for people only.
+    `heartbeat` goes up while it lives. With `is_clearing` it has taken over a dead one's lock only
+    to remove it. Times are the holder's own clock's, for people only.
     """
 
     bkctl: str = ""

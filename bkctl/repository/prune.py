@@ -173,7 +173,7 @@ def _judge_unfinished(
         is_kept, why = True, "of another store"
     elif kind is Kind.LEFTOVER:
         age = now - max((info.modified for info in objects), default=0.0)
-        # Runs that take parts do not hold the repository's lock, but give signs of life in theirs.
+        # Runs that take parts do not hold the repository's lock, but give heartbeats in theirs.
         has_parts = any(_PART_LOCK.search(info.name) for info in objects)
         is_kept = age < (max(leftovers_after, _AT_WORK) if has_parts else leftovers_after)
         why = "can be resumed, goes when it is older" if is_kept else "nobody resumed it"

@@ -22,7 +22,7 @@ from itertools import islice
 from msgspec import Struct
 
 from bkctl.backup.gc_hold import GcHold
-from bkctl.backup.settling import LivingCluster
+from bkctl.backup.resolve_locks import LivingCluster
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.progress import Advance, Passage
 from bkctl.mvcc.keys import MAX_TS, split_versioned

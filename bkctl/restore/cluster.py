@@ -58,7 +58,7 @@ from bkctl.tikv.splitting import scatter_regions, split_regions
 from bkctl.tikv.tikv import StoreClient
 
 DEFAULT_REGION_SIZE = 96 << 20
-PATIENCE_SECONDS = 120.0
+TIMEOUT_SECONDS = 120.0
 _FILES_PER_JOB = 4
 _SEGMENTS_AT_ONCE = 256
 _TEMPORARY = "bkctl-restore-"
@@ -84,7 +84,7 @@ class ClusterRequest(Struct, frozen=True):
     read_back: bool = False
     rate_limit: int | None = None
     region_size: int = DEFAULT_REGION_SIZE
-    deadline: float = PATIENCE_SECONDS
+    deadline: float = TIMEOUT_SECONDS
     work_dir: Path | None = None
 
 

@@ -225,9 +225,9 @@ class _Run:
             is_done = True
         finally:
             if not is_done or self._problems:
-                self._tell_standing()
+                self._tell_tables_left()
 
-    def _tell_standing(self) -> None:
+    def _tell_tables_left(self) -> None:
         removal = "; ".join(self._tables.removal)
         if removal:
             self._warn(f"what was created is not whole, and stays; remove it with: {removal}")

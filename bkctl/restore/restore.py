@@ -18,8 +18,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.maintain.at_hand import FETCHED, FilesAtHand
 from bkctl.maintain.fetching import FileFetcher, How, ReadyFile
+from bkctl.maintain.local_files import FETCHED, FilesAtHand
 from bkctl.maintain.progress import Advance, Tally
 from bkctl.maintain.verify.file import Finding
 from bkctl.restore.build import Workshop

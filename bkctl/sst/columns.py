@@ -1,6 +1,6 @@
 """The records of many data blocks at once, as columns: what `blocks` does, without a loop a record.
 
-`walk` finds the entries, and `choice` unfolds their keys, step by step for all runs at once.
+`walk` finds the entries, and `unfold` makes their keys, step by step for all runs at once.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U64, ByteStrings, gather
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.choice import Suffixes, unfold_all, unfold_chosen
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
+from bkctl.sst.unfold import Suffixes, unfold_all, unfold_chosen
 from bkctl.sst.walk import PADDING, find_entries, find_runs, varints
 
 MAX_KEY_SIZE = PADDING

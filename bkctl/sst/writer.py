@@ -143,7 +143,7 @@ class SstWriter:
         except CorruptionError as e:
             raise CorruptionError(f"{self.path.name}: {e}") from None
         self._append(pieces)
-        self._settle()
+        self._wait()
         try:
             if sync:
                 os.fsync(self._file.fileno())
@@ -156,20 +156,20 @@ class SstWriter:
         """Give the file up and remove it."""
         # What came of the last piece does not matter any more.
         with contextlib.suppress(StorageError, MemoryError):
-            self._settle()
+            self._wait()
         self._file.close()
         self.path.unlink(missing_ok=True)
 
     def _append(self, pieces: list[bytes]) -> None:
         if not pieces:
             return
-        self._settle()
+        self._wait()
         if sum(map(len, pieces)) < _LEAST_ASIDE:
             self._put(pieces)
         else:
             self._pending = _aside.submit(self._put, pieces)
 
-    def _settle(self) -> None:
+    def _wait(self) -> None:
         """Wait for what is being written; raises what came of it."""
         pending, self._pending = self._pending, None
         if pending is not None:

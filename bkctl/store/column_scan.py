@@ -18,8 +18,8 @@ from msgspec import Struct
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.sst.blocks import data_entries, kind_name
-from bkctl.sst.choice import Suffixes
 from bkctl.sst.damage import located
+from bkctl.sst.unfold import Suffixes
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.hidden import HiddenKeys
 from bkctl.store.lookup import Lookup

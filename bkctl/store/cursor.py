@@ -9,8 +9,8 @@ import numpy as np
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64
 from bkctl.errors import CorruptionError
-from bkctl.sst.choice import Suffixes
 from bkctl.sst.columns import Columns, row_counts
+from bkctl.sst.unfold import Suffixes
 from bkctl.store.tables import Run, Stretch, Table, Tables, records
 
 MAX_TRAILER = (1 << 64) - 1

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from bkctl.codec.log import read_blocks
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.folders import PrivateFolder, making_files
-from bkctl.sst.choice import Suffixes
+from bkctl.sst.unfold import Suffixes
 from bkctl.store.column_scan import ColumnScan, Ways
 from bkctl.store.database import Database
 from bkctl.store.manifest import LiveFile

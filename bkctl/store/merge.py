@@ -26,8 +26,8 @@ from bkctl.codec.stored_blocks import StoredBlocks, together
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, as_scalars, folded
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
-from bkctl.sst.choice import Suffixes
 from bkctl.sst.columns import Columns
+from bkctl.sst.unfold import Suffixes
 from bkctl.store.cursor import Cursor, Position, decoded, position
 from bkctl.store.tables import KIND_BITS, Tables, UnreadableError
 from bkctl.store.titan import blob_index

@@ -156,12 +156,12 @@ class Source:
                 if self._replayer.has_work(view):
                     with view.replaying() as folder:
                         self._replayer.replay(folder, self.path)
-                self._settle()
+                self._identify()
         except BaseException:
             self.close()
             raise
 
-    def _settle(self) -> None:
+    def _identify(self) -> None:
         """Read who the store is, once its logs are replayed."""
         self._replayer.close()
         with self._naming_the_file():
@@ -190,7 +190,7 @@ class Source:
             raise
 
     def _find_api_version(self, given: int | None) -> None:
-        """Settle how raw pairs are laid out, of which the store's record tells only a part."""
+        """Find how raw pairs are laid out, of which the store's record tells only a part."""
         self.is_ttl_known = True
         if given is None and self.ident.api_version == API_V1:
             config = read_tikv_config(self.path)

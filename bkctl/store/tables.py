@@ -22,11 +22,11 @@ from msgspec import Struct, field
 from bkctl.codec.log import read_blocks
 from bkctl.codec.stored_blocks import StoredBlock, StoredBlocks
 from bkctl.errors import BkctlError
-from bkctl.sst.choice import Suffixes
 from bkctl.sst.columns import Columns, decode_blocks, row_counts
 from bkctl.sst.format import BlockHandle
 from bkctl.sst.properties import EXTERNAL_VERSION
 from bkctl.sst.reader import RANGE_DELETIONS, FileReader, SstReader
+from bkctl.sst.unfold import Suffixes
 from bkctl.store.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.view_files import ViewFiles, own_manifest
 

@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.backup import gc_hold
 from bkctl.backup.gc_hold import HELD_SECONDS, GcHold
-from bkctl.backup.settling import LivingCluster
+from bkctl.backup.resolve_locks import LivingCluster
 from bkctl.errors import ClusterError, UsageError
 from tests.commands.console import bkctl
 from tests.conftest import SampleStore

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.balance import Sizes
 from bkctl.backup.joining import MAX_JOINED_SIZE, as_one, join, members_of
-from bkctl.backup.parts import count_whole, covers, left_of, span_of
+from bkctl.backup.spans import count_whole, covers, left_of, span_of
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.store.manifest import LiveFile

@@ -14,8 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup.cover import cover_of
-from bkctl.backup.planning import Settled
-from bkctl.backup.replan import Wanted, settle
+from bkctl.backup.planning import CheckedPlan
+from bkctl.backup.replan import Wanted, plan_and_check
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
@@ -185,9 +185,9 @@ def in_turn(maps: list[RegionMap]) -> Any:
     return lambda source: ((left.pop(0) if len(left) > 1 else left[0]), [])
 
 
-def settled(opened: Any, maps: list[RegionMap], *, asks_pd: bool = True) -> Settled:
+def settled(opened: Any, maps: list[RegionMap], *, asks_pd: bool = True) -> CheckedPlan:
     wanted = Wanted(in_turn(maps), (b"", b""), OWN, True, asks_pd, pause=lambda seconds: None)
-    return settle(opened, wanted)
+    return plan_and_check(opened, wanted)
 
 
 def _listed(world: World, first: int, last: int) -> RegionMap:
@@ -226,7 +226,7 @@ def test_each_key_is_planned_once_or_reported() -> None:
 
 def _check(
     seed: int,
-    found: Settled,
+    found: CheckedPlan,
     maps: list[RegionMap],
     store: Store,
     seen: Counter[str],
@@ -321,7 +321,7 @@ def test_a_static_map_is_read_once_more_and_then_the_records_count() -> None:
         return RegionMap.build([OLD]), []
 
     opened: Any = Moving([Store(((LEFT, RIGHT), ()), is_live=False)])
-    found = settle(opened, Wanted(load, (b"", b""), OWN, True))
+    found = plan_and_check(opened, Wanted(load, (b"", b""), OWN, True))
     assert (len(reads), found.refused, len(found.plan.ranges)) == (2, (), 2)
     assert len(found.notes) == 1
 

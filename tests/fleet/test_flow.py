@@ -18,7 +18,7 @@ from msgspec import structs
 from bkctl.backup import stored_safe_point
 from bkctl.backup.failure import RangeFailure
 from bkctl.backup.fleet import part
-from bkctl.backup.settling import AskCluster
+from bkctl.backup.resolve_locks import AskCluster
 from tests.commands.beside import beside
 from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet, content

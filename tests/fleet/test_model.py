@@ -94,7 +94,7 @@ def read_of(quorum: Quorum, number: int) -> list[int]:
 def to_run(folder: Folder) -> set[int]:
     """The stores that have to run before the backup can be sealed."""
     quorum = folder.quorum()
-    found = set(quorum.unsettled)
+    found = set(quorum.behind)
     for number, state in enumerate(quorum.states):
         for region_id in read_of(quorum, number):
             as_of = folder.done.get((state.store_id, region_id), ((), {}))[0]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup.fleet.shelf import Shelf
+from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.state import State
 from bkctl.repository.archive.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
@@ -46,15 +46,15 @@ def sealed(fleet: Fleet) -> None:
 def rewrite(fleet: Fleet, store: int, **changes: object) -> None:
     """Change what a part has recorded, as it would have itself."""
     with open_storage(parse_storage(str(fleet.storage))) as storage:
-        shelf = Shelf(storage, fleet.name)
-        state = shelf.read_state(store)
+        parts_folder = PartsFolder(storage, fleet.name)
+        state = parts_folder.read_state(store)
         assert state is not None
-        shelf.write_state(structs.replace(state, **changes))
+        parts_folder.write_state(structs.replace(state, **changes))
 
 
 def state_of(fleet: Fleet, store: int) -> State:
     with open_storage(parse_storage(str(fleet.storage))) as storage:
-        state = Shelf(storage, fleet.name).read_state(store)
+        state = PartsFolder(storage, fleet.name).read_state(store)
         assert state is not None
         return state
 
@@ -161,7 +161,7 @@ def test_a_state_that_is_damaged_or_of_another_store(taken: Fleet) -> None:
 
 def test_a_record_that_names_files_of_others(taken: Fleet) -> None:
     with open_storage(parse_storage(str(taken.storage))) as storage:
-        (finished,) = Shelf(storage, taken.name).records(CHOSEN)
+        (finished,) = PartsFolder(storage, taken.name).records(CHOSEN)
         files = []
         for file in finished.files:
             name = f"3{file.name.removeprefix(str(CHOSEN))}"
@@ -203,12 +203,12 @@ def test_ranges_that_need_not_be_read(taken: Fleet) -> None:
     (record,) = taken.folder.glob(f"parts-done/store-{CHOSEN}/*.json")
     state = state_of(taken, CHOSEN)
     with open_storage(parse_storage(str(taken.storage))) as storage:
-        shelf = Shelf(storage, taken.name)
-        (finished,) = shelf.records(CHOSEN)
+        parts_folder = PartsFolder(storage, taken.name)
+        (finished,) = parts_folder.records(CHOSEN)
         record.unlink()
         for as_of in ((1, 2, 3, 4, 5), state.as_of(finished.region_id)):
             unchanged = structs.replace(finished, files=(), as_of=as_of)
-            shelf.write_unchanged(CHOSEN, [unchanged])
+            parts_folder.write_unchanged(CHOSEN, [unchanged])
             done = taken.seal()
             assert done.code == (0 if as_of[0] != 1 else 3), done.stderr
     report = done.document
@@ -286,8 +286,8 @@ def test_what_is_no_backup_in_parts(taken: Fleet, tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_one_run_at_a_time(taken: Fleet) -> None:
     with open_storage(parse_storage(str(taken.storage))) as storage:
-        shelf = Shelf(storage, taken.name)
-        with shelf.lock(CHOSEN, "backup --part", lambda message: None):
+        parts_folder = PartsFolder(storage, taken.name)
+        with parts_folder.lock(CHOSEN, "backup --part", lambda message: None):
             for done in (taken.part(FIRST), taken.seal()):
                 assert done.code == 6
                 assert f"the part of store {CHOSEN} of backup night is in use by" in done.stderr

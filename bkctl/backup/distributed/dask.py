@@ -26,7 +26,7 @@ from bkctl.backup.distributed.opening import Readers, how_to_start, open_remote,
 from bkctl.backup.distributed.remote import RemoteAgent, RemoteSource
 from bkctl.backup.distributed.scheduler import DaskWorker, Scheduler, WorkerLostError, beside
 from bkctl.backup.task import BackupTask, RangeJob
-from bkctl.cluster.raft.at_hand import StoreAtHand
+from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.cluster.stores import Stores, options_of
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
@@ -133,12 +133,12 @@ class DaskExecutor:
         """See Executor: agents end with their stores."""
 
     def find_changes(
-        self, source: StoreAtHand, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
+        self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
         assert isinstance(source, RemoteSource)
         return source.find_changes(ranges, start_ts, end_ts)
 
-    def settle_locks(
+    def route_locks(
         self,
         task: BackupTask,
         ranges: Sequence[BackupRange],

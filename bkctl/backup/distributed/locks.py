@@ -10,8 +10,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from bkctl.backup.distributed.remote import RemoteSource
-from bkctl.backup.parts import by_view, span_of
 from bkctl.backup.routes import Routes
+from bkctl.backup.spans import by_view, span_of
 from bkctl.mvcc.decide import LockDecider
 from bkctl.mvcc.keys import decode_data_key
 from bkctl.mvcc.lock import DecidedLock, parse_lock

@@ -92,7 +92,7 @@ def close_agents(scheduler: Scheduler, agents: Sequence[RemoteAgent]) -> None:
 
 
 class RemoteSource:
-    """A StoreAtHand, a Candidate of elections, and Records that locks are decided by.
+    """A OpenStore, a Candidate of elections, and Records that locks are decided by.
 
     `has_log` is whether the store has a raft log. What else it is, is known once it is finished.
     """

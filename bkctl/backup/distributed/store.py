@@ -26,7 +26,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class StoreFacts(Struct, frozen=True):
-    """What a store that is ready says of itself; see `bkctl.cluster.raft.at_hand.StoreAtHand`."""
+    """What a store that is ready says of itself; see `bkctl.cluster.raft.open_store.OpenStore`."""
 
     ident: StoreIdent
     path: Path
@@ -85,7 +85,7 @@ class Store:
         if self._replayer is not None:
             self._replayer.finish()
         self._replaying.__exit__(None, None, None)
-        source.settle()
+        source.finish_opening()
         if not source.options.point_in_time:
             refuse_forgotten_files(source)
         return StoreFacts(
@@ -105,15 +105,15 @@ class Store:
         )
 
     def region_records(self) -> list[tuple[bytes, bytes]]:
-        """See StoreAtHand."""
+        """See OpenStore."""
         return list(self._source.region_records())
 
     def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
-        """See StoreAtHand."""
+        """See OpenStore."""
         return list(self._source.records(family, lower, upper))
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """See StoreAtHand."""
+        """See OpenStore."""
         return self._source.without(files)
 
     def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:

@@ -65,7 +65,7 @@ def hold(
             decided |= more
             found = _each_once(candidate.apply(decided))
         records.record(state)
-        if quorum.is_settled_for(state.store_id) and (
+        if quorum.is_elected_for(state.store_id) and (
             quorum.is_complete_for(state.store_id) or waiting.is_long
         ):
             return quorum

@@ -9,12 +9,12 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.shelf import Shelf
 from bkctl.backup.fleet.state import State
-from bkctl.backup.parts import Span, by_view, finished_span, left_of, span_of, whole_of
 from bkctl.backup.resume import whole_of_records
 from bkctl.backup.run import RunResult
+from bkctl.backup.spans import Span, by_view, finished_span, left_of, span_of, whole_of
 from bkctl.cluster.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.archive.checkpoint import FinishedRange
@@ -38,7 +38,7 @@ class Gathered(Struct, frozen=True):
     notes: tuple[PartNote, ...]
 
 
-def gather(shelf: Shelf, quorum: Quorum, plan: Plan, has_plain_keys: bool) -> Gathered:
+def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys: bool) -> Gathered:
     """Find for each range of the plan what its part did of it."""
     chosen = quorum.regions
     refused = tuple(
@@ -50,7 +50,7 @@ def gather(shelf: Shelf, quorum: Quorum, plan: Plan, has_plain_keys: bool) -> Ga
     result, left, notes = RunResult(), list[BackupRange](), list[PartNote]()
     unchanged = list[BackupRange]()
     for state, ranges in zip(quorum.states, by_view(wanted, len(quorum.states)), strict=True):
-        own = _Own(shelf, quorum, state, ranges, has_plain_keys)
+        own = _Own(parts_folder, quorum, state, ranges, has_plain_keys)
         result.files += own.files
         for record in own.records:
             result.decided_locks += record.decided_locks
@@ -72,7 +72,7 @@ class _Own:
 
     def __init__(
         self,
-        shelf: Shelf,
+        parts_folder: PartsFolder,
         quorum: Quorum,
         state: State,
         ranges: list[BackupRange],
@@ -80,10 +80,10 @@ class _Own:
     ) -> None:
         self._ranges, self._has_plain_keys, self._quorum = ranges, has_plain_keys, quorum
         self._state = state
-        found = self._apart(shelf.records(state.store_id), [])
-        self.records = whole_of_records(shelf.backup_dir, found)
+        found = self._apart(parts_folder.records(state.store_id), [])
+        self.records = whole_of_records(parts_folder.backup_dir, found)
         spans = [finished_span(record, has_plain_keys) for record in self.records]
-        unchanged = self._apart(shelf.unchanged(state.store_id), spans)
+        unchanged = self._apart(parts_folder.unchanged(state.store_id), spans)
         whole = [finished_span(record, has_plain_keys) for record in unchanged if not record.files]
         self.files = [file for record in self.records for file in record.files]
         self.left = list(left_of(ranges, [*spans, *whole]))

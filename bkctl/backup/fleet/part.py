@@ -23,20 +23,20 @@ from bkctl.backup.execute import run_plan
 from bkctl.backup.failure import RangeFailure
 from bkctl.backup.fleet.election import Waiting
 from bkctl.backup.fleet.joining import Joining
+from bkctl.backup.fleet.parts_folder import PartsFolder, records_of
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.shelf import Shelf, records_of
 from bkctl.backup.fleet.state import State
 from bkctl.backup.job import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.opening import open_request
-from bkctl.backup.parts import finished_span, left_of, whole_of
 from bkctl.backup.planning import Regions, plan_regions, reads_of
 from bkctl.backup.replica_statuses import chosen_notes
 from bkctl.backup.request import BackupRequest
+from bkctl.backup.resolve_locks import Ask, AskCluster, LivingCluster, end_locks
 from bkctl.backup.resume import whole_of_records
 from bkctl.backup.run import RunResult
 from bkctl.backup.schemas import is_for_tables
 from bkctl.backup.scope import Scope
-from bkctl.backup.settling import Ask, AskCluster, LivingCluster, end_locks
+from bkctl.backup.spans import finished_span, left_of, whole_of
 from bkctl.backup.stored_safe_point import refuse_collected
 from bkctl.backup.wait import LOCKED, Timeout, pause_for
 from bkctl.backup.workers import backup_workers
@@ -60,13 +60,13 @@ _FREED_PAUSE = 2.0
 class PartOutcome(Struct, frozen=True):
     """What came of a part: the report of its own ranges, and what is left, for people.
 
-    `is_settled` is whether of all regions of the store it is known, for good, which replica counts.
+    `is_elected` is whether of all regions of the store it is known, for good, which replica counts.
     `is_freed` says that the cluster has resolved the locks of ranges that failed on them.
     """
 
     report: Report
     left: tuple[str, ...]
-    is_settled: bool
+    is_elected: bool
     is_freed: bool = False
 
 
@@ -170,8 +170,8 @@ def _take(
         joining = Joining(request, storage, begun, waiting, notify, held)
         executor = workers.electing(joining)
         with open_request(request, executor, is_cancelled, notify) as stores:
-            part = joining.settled(stores.ident.api_version)
-            store_id, shelf = part.state.store_id, part.shelf
+            part = joining.joined(stores.ident.api_version)
+            store_id, parts_folder = part.state.store_id, part.parts_folder
             quorum = part.quorum
             job = Job(
                 request,
@@ -179,15 +179,17 @@ def _take(
                 stores,
                 store_id,
                 storage,
-                shelf.name,
+                parts_folder.name,
                 part.base,
                 begun,
                 records=records_of(store_id),
                 home=quorum.home_of(store_id) if quorum.is_dead else None,
             )
             read = _plan(job, part.quorum, part.state)
-            claimed = Claimed(shelf.backup_dir, _keep(shelf, job, read, quorum, part.state))
-            _record_unchanged(shelf, job, read.plan)
+            claimed = Claimed(
+                parts_folder.backup_dir, _keep(parts_folder, job, read, quorum, part.state)
+            )
+            _record_unchanged(parts_folder, job, read.plan)
             if any(left_of(read.ranges, claimed.spans(job.scope.has_plain_keys))):
                 refuse_collected(request, job.scope, stores)
             result = run_plan(
@@ -205,9 +207,9 @@ def _take(
                 )
                 freed = _end_locks(result, ask)
             report = sum_up(job, read, claimed, result)
-        shelf.write_report(store_id, report)
+        parts_folder.write_report(store_id, report)
     left = tuple(_what_is_left(part.quorum, part.state))
-    return PartOutcome(report, left, part.quorum.is_settled_for(store_id), bool(freed))
+    return PartOutcome(report, left, part.quorum.is_elected_for(store_id), bool(freed))
 
 
 def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
@@ -273,12 +275,12 @@ def _own_cover(plan: Plan, scope: Scope) -> Cover:
 
 
 def _keep(
-    shelf: Shelf, job: Job, read: ReadPlan, quorum: Quorum, state: State
+    parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: State
 ) -> list[FinishedRange]:
     """What need not be done again: of the same state of its replica, and whole."""
     records: list[FinishedRange] = []
     end = b""
-    for record in shelf.records(job.store_id):
+    for record in parts_folder.records(job.store_id):
         span = finished_span(record, job.scope.has_plain_keys)
         whole = whole_of(span, read.plan.ranges)
         if whole is None or span[0] < end:
@@ -286,13 +288,13 @@ def _keep(
         if quorum.accepts(record, state, whole.region.id):
             records.append(record)
             end = span[1]
-    kept = whole_of_records(shelf.backup_dir, records)
-    shelf.keep(job.store_id, kept)
+    kept = whole_of_records(parts_folder.backup_dir, records)
+    parts_folder.keep(job.store_id, kept)
     return kept
 
 
-def _record_unchanged(shelf: Shelf, job: Job, plan: Plan) -> None:
-    shelf.write_unchanged(job.store_id, map(_unchanged, plan.unchanged))
+def _record_unchanged(parts_folder: PartsFolder, job: Job, plan: Plan) -> None:
+    parts_folder.write_unchanged(job.store_id, map(_unchanged, plan.unchanged))
 
 
 def _unchanged(brange: BackupRange) -> FinishedRange:
@@ -312,7 +314,7 @@ def _what_is_left(quorum: Quorum, state: State) -> Iterator[str]:
     for number, count in sorted(elsewhere.items()):
         noun = "region" if count == 1 else "regions"
         yield f"of {count:,} {noun} the replica on store {quorum.states[number].store_id} counts"
-    for store_id in quorum.unsettled:
+    for store_id in quorum.behind:
         yield f"store {store_id} has to run again: more of its log is decided now"
     missing = quorum.missing()
     if missing and chosen.refused:

@@ -134,11 +134,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return found
 
     @property
-    def unsettled(self) -> tuple[int, ...]:
+    def behind(self) -> tuple[int, ...]:
         """The stores that have to apply more of their logs."""
         return tuple(sorted(self._open))
 
-    def is_settled_for(self, store_id: int) -> bool:
+    def is_elected_for(self, store_id: int) -> bool:
         """Whether of each region that a store holds is known which replica counts, for good."""
         held = {
             replica_status.region_id

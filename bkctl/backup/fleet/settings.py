@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
 
-from bkctl.backup.fleet.shelf import Shelf
+from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.state import settings_digest
 from bkctl.codec.json_struct import Count, Hex, convert
 from bkctl.errors import CorruptionError, UsageError
@@ -58,9 +58,9 @@ class Settings(Struct, frozen=True):
         return has_plain_keys(self.mode == "raw", api_version)
 
 
-def read_settings(shelf: Shelf) -> Settings:
+def read_settings(parts_folder: PartsFolder) -> Settings:
     """Read them; UsageError where no backup of that name is to be sealed, CorruptionError."""
-    backup_dir = shelf.backup_dir
+    backup_dir = parts_folder.backup_dir
     if backup_dir.is_complete():
         raise UsageError(f"{backup_dir.where} is complete; there is nothing to seal")
     claim = backup_dir.read_claim()

@@ -5,8 +5,8 @@ to tell of it. Requests come in this order, ApplyLog any number of times, each o
 
     PinLog     the log's files are opened; it has them as they are now
     ReadLog    the write-ahead logs are replayed, and the raft log is read through; if asked for,
-               the store's StoreIdent comes back, and Standings of each region, in batches
-    ApplyLog   the raft log is applied, as far as asked for; Standings of what came of it come back
+               the store's StoreIdent comes back, and the status of each region, in batches
+    ApplyLog   the raft log is applied, as far as asked for; the statuses come back
     Finish     all of it is made to last
 """
 

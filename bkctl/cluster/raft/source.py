@@ -31,7 +31,7 @@ class RaftSource(Source):
         *,
         is_led: bool = False,
     ) -> None:
-        """See Source. One that is led has its logs replayed by `replaying`, then `settle`.
+        """See Source. One that is led has its logs replayed by `replaying`, then `finish_opening`.
 
         Raises SourceError, too, where the raft log is missing, CorruptionError where it is damaged
         or another store's.
@@ -56,16 +56,16 @@ class RaftSource(Source):
                 self._raft.folder = folder
                 yield self._raft
 
-    def settle(self) -> None:
+    def finish_opening(self) -> None:
         """Go on from where a `Source` is that is not led."""
         try:
-            self._settle()
+            self._identify()
         except BaseException:
             self.close()
             raise
 
-    def _settle(self) -> None:
-        super()._settle()
+    def _identify(self) -> None:
+        super()._identify()
         self.replica_statuses = self._raft.replica_statuses
         if self._raft.place is None and not self.is_log_ignored:
             self._refuse_missing_log()

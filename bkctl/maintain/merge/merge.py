@@ -20,7 +20,6 @@ from msgspec import Struct, field, structs
 from bkctl import __version__
 from bkctl.backup.outcome import status_of, with_figures
 from bkctl.backup.pace import PaceNotes
-from bkctl.backup.parts import finished_span, left_of
 from bkctl.backup.resume import (
     BY_TABLE,
     MERGED_SHA256,
@@ -32,6 +31,7 @@ from bkctl.backup.resume import (
 )
 from bkctl.backup.run import BackupRun, RunResult
 from bkctl.backup.schemas import with_schemas
+from bkctl.backup.spans import finished_span, left_of
 from bkctl.backup.task import DEFAULT_SST_MAX_SIZE, View
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain

@@ -116,11 +116,11 @@ def add_up_chain(
     """
     if is_collected is None:
         is_collected = any(Cause.CHANGED_SINCE in counts for counts in counted)
-    settled = COLLECTED_PAST_END if is_collected else COLLECTED_BEFORE_END
+    by_safe_point = COLLECTED_PAST_END if is_collected else COLLECTED_BEFORE_END
     totals, first = Counter({Cause.UNKNOWN: alone.total}), list(alone.first)
     for counts in counted:
         for found, count in counts.items():
-            cause = settled.get(found, found)
+            cause = by_safe_point.get(found, found)
             totals[cause] += count.total
             if cause not in SINCE:
                 first += (replace(each, cause=cause) for each in count.first)

@@ -18,7 +18,7 @@ from bkctl.store.titan.stored import StoredValues
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.sst.choice import Suffixes
+    from bkctl.sst.unfold import Suffixes
 
 _GROUP = 9
 

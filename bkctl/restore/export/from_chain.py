@@ -13,8 +13,8 @@ from bkctl.backup.balance import Sizes, balance
 from bkctl.backup.execute import staging_folder
 from bkctl.backup.failure import RangeFailure
 from bkctl.backup.job import Claimed, RunContext
-from bkctl.backup.parts import left_of
 from bkctl.backup.run import BackupRun, FairShares, RunResult
+from bkctl.backup.spans import left_of
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE
@@ -25,7 +25,7 @@ from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.contents import family_of_file
 from bkctl.repository.reading import ChainReader, open_chain
 from bkctl.restore.export.place import check_apart_from_backups, folder_of
-from bkctl.restore.export.request import PART_SIZE, ExportRequest
+from bkctl.restore.export.request import PIECE_SIZE, ExportRequest
 from bkctl.restore.export.schemas import Schemas, schemas_at_end
 from bkctl.restore.export.source import Specify, tables_to_export
 from bkctl.restore.export.tables import ExportedTables
@@ -91,7 +91,7 @@ class ChainContents:
         """See Contents."""
         executor, name = context.executor, claimed.backup_dir.name
         left = list(left_of(self.ranges, claimed.spans(self.has_plain_keys)))
-        ranges = balance(left, self._files, self._request.jobs, PART_SIZE)
+        ranges = balance(left, self._files, self._request.jobs, PIECE_SIZE)
         with staging_folder(storage, name, self._request.work_dir) as staging:
             to = folder_of(self._request.to)[0]
             if self._request.rate_limit is not None:

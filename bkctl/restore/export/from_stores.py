@@ -18,7 +18,7 @@ from bkctl.backup.job import Claimed, Job, RunContext
 from bkctl.backup.opening import Opened, open_request
 from bkctl.backup.peek import peek_schemas
 from bkctl.backup.planning import may_have_schemas_in, plan_reads
-from bkctl.backup.replan import settle, wanted_by
+from bkctl.backup.replan import plan_and_check, wanted_by
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.run import RunResult
 from bkctl.backup.salvage import take_losses
@@ -60,7 +60,7 @@ class StoreContents:
         scope = scope_of(request.scope, stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         check_has_versions(stores, scope)
-        found = settle(opened, wanted_by(request, scope, store_id, is_cancelled))
+        found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
         stores = opened.stores
         peek = partial(
             peek_schemas,

@@ -11,7 +11,7 @@ from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 
 DEFAULT_FILE_SIZE = 256 << 20
-PART_SIZE = 8 << 20
+PIECE_SIZE = 8 << 20
 """What ranges are not cut below: rows take longer to write than pairs, byte for byte."""
 
 

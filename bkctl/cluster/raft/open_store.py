@@ -13,7 +13,7 @@ from bkctl.store.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 
 
-class StoreAtHand(Protocol):
+class OpenStore(Protocol):
     """A store, pinned and with its logs applied; see `bkctl.cluster.raft.source.RaftSource`.
 
     Paths of the view are those of the machine that the store is on: `place` says which.

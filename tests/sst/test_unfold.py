@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.sst.blocks import data_entries
-from bkctl.sst.choice import Suffixes
 from bkctl.sst.columns import decode_blocks
+from bkctl.sst.unfold import Suffixes
 from tests.sst.test_columns import Record, block_of, prefix
 
 timestamps = st.sampled_from([0, 1, 2, 255, 256, 1 << 32, (1 << 32) + 1, 1 << 62, (1 << 64) - 1])

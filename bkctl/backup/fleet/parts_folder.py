@@ -35,7 +35,7 @@ _OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock)")
 _MAX_REPORT_BYTES = 1 << 28
 
 
-class Shelf:
+class PartsFolder:
     """The parts of one backup. Methods raise StorageError where the storage fails."""
 
     def __init__(self, storage: Storage, name: str) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from bkctl.backup.failure import RangeFailure
+from bkctl.backup.resolve_locks import AskCluster, LivingCluster, resolve_locks
 from bkctl.backup.run import RunResult
-from bkctl.backup.settling import AskCluster, LivingCluster, settle_locks
 from bkctl.backup.wait import LOCKED, Timeout
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -54,7 +54,7 @@ def test_reads_again_until_the_store_shows_what_the_cluster_did() -> None:
     failed = RangeFailure(_range(3), "corruption", "damaged")
     result = RunResult(done=5, failures=[*_locked(1, 2), failed])
     timeout = Timeout(60, time.clock, time.pause)
-    result = settle_locks(result, store.ask, store.again, lambda: False, timeout)
+    result = resolve_locks(result, store.ask, store.again, lambda: False, timeout)
     assert store.read == [[1]] * 4
     assert result.done == 6
     assert [failure.message for failure in result.failures] == ["damaged", "alive"]
@@ -65,7 +65,7 @@ def test_gives_up_on_a_store_that_does_not_follow() -> None:
     time, store = Time(), Store(lag=1000)
     timeout = Timeout(60, time.clock, time.pause)
     result = RunResult(failures=_locked(1))
-    result = settle_locks(result, store.ask, store.again, lambda: False, timeout)
+    result = resolve_locks(result, store.ask, store.again, lambda: False, timeout)
     (failure,) = result.failures
     assert failure.kind == LOCKED
     assert "this store does not show" in failure.message
@@ -76,7 +76,7 @@ def test_ends_when_the_run_is_called_off() -> None:
     time, store = Time(), Store(lag=1000)
     timeout = Timeout(60, time.clock, time.pause)
     result = RunResult(failures=_locked(1))
-    result = settle_locks(result, store.ask, store.again, lambda: time.now > 5, timeout)
+    result = resolve_locks(result, store.ask, store.again, lambda: time.now > 5, timeout)
     assert result.cancelled
     assert len(result.failures) == 1
     assert time.now < 7

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bkctl.backup.balance import balance
-from bkctl.backup.parts import count_whole, finished_span, left_of, span_of, whole_of
+from bkctl.backup.spans import count_whole, finished_span, left_of, span_of, whole_of
 from bkctl.codec import memcomparable
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
@@ -160,7 +160,7 @@ def test_one_job_cuts_nothing() -> None:
 
 def in_parts(store: Path, repository: Path, **options: Any) -> Report:
     return backup(
-        store, repository, load_regions=whole, jobs=2, part_size=1, batch_size=1, **options
+        store, repository, load_regions=whole, jobs=2, piece_size=1, batch_size=1, **options
     )
 
 
@@ -200,7 +200,7 @@ def test_windows_in_parts_are_exact(store: str, tmp_path: Path) -> None:
 
 def test_a_run_cut_otherwise_takes_up_the_parts(at_rest: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"name": "b", "end_ts": END_TS, "load_regions": whole}
-    cancelled = cut_short(at_rest, tmp_path, part_size=1, batch_size=1, **options)
+    cancelled = cut_short(at_rest, tmp_path, piece_size=1, batch_size=1, **options)
     assert (cancelled.status, cancelled.ranges.done) == ("cancelled", 0)
     assert list((tmp_path / "b" / "checkpoint").iterdir())
     saved = {file.name: file.stat().st_mtime_ns for file in (tmp_path / "b").glob("*.sst")}

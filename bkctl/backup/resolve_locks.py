@@ -43,7 +43,7 @@ class LivingCluster(Struct, frozen=True):
     tls: Tls | None = None
 
 
-def settle_locks(
+def resolve_locks(
     result: RunResult,
     ask: Ask,
     again: Again,

@@ -1,6 +1,6 @@
-"""Ranges done in parts, or several as one: what is left of them, and how many are whole.
+"""Ranges done in pieces, or several as one: what is left of them, and how many are whole.
 
-Parts come from cutting large ranges, or from an earlier run that cut them elsewhere.
+Pieces come from cutting large ranges, or from an earlier run that cut them elsewhere.
 """
 
 from __future__ import annotations
@@ -76,13 +76,13 @@ def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]
         while number < len(in_order) and in_order[number][0] < end:
             done_start, done_end = in_order[number]
             if start < done_start:
-                yield _part(brange, start, done_start)
+                yield _piece(brange, start, done_start)
             start = max(start, done_end)
             if done_end > end:  # it goes on in the next range
                 break
             number += 1
         if start < end:
-            yield _part(brange, start, end)
+            yield _piece(brange, start, end)
 
 
 def count_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
@@ -91,12 +91,12 @@ def count_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
 
 
 def _not_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> Iterator[BackupRange]:
-    for part in left_of(ranges, spans):
-        if (whole := whole_of(span_of(part), ranges)) is not None:
+    for piece in left_of(ranges, spans):
+        if (whole := whole_of(span_of(piece), ranges)) is not None:
             yield whole
 
 
-def _part(brange: _Range, start: bytes, end: bytes) -> _Range:
+def _piece(brange: _Range, start: bytes, end: bytes) -> _Range:
     if start != brange.data_start_key:
         brange = replace(brange, start_key=start[1:])
     if end != brange.data_end_key:
