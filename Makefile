@@ -73,12 +73,12 @@ rescue:  ## dist/bkctl.pex: all of bkctl in one file, for a host without network
 
 # Code that an older generator made runs with the protobuf of its major version and of the next.
 PROTO_VENV := .proto-venv
-GRPC_PROTOS := $(addprefix bkctl/proto/,pdpb.proto tikvpb.proto import_service.proto)
+GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_service.proto)
 
-proto:  ## generate the protobuf code again after a change in bkctl/proto
+proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	$(PYTHON) -m venv $(PROTO_VENV)
 	$(PROTO_VENV)/bin/pip install --quiet 'grpcio-tools==1.76.0' 'mypy-protobuf==3.7.0'
-	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. bkctl/proto/*.proto
+	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. bkctl/codec/proto/*.proto
 	PATH="$(CURDIR)/$(PROTO_VENV)/bin:$$PATH" $(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. \
 		--grpc_python_out=. --mypy_grpc_out=. $(GRPC_PROTOS)
 	rm -rf $(PROTO_VENV)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, file_message

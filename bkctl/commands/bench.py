@@ -17,9 +17,9 @@ from bkctl.process.files.access import users_own_files
 from bkctl.process.files.small import read_small
 
 if TYPE_CHECKING:
-    from bkctl.bench.progress import SilentWatcher
-    from bkctl.bench.results import Findings
-    from bkctl.bench.run import OwnStore
+    from bkctl.commands.benchmark.progress import SilentWatcher
+    from bkctl.commands.benchmark.results import Findings
+    from bkctl.commands.benchmark.run import OwnStore
 
 HELP = """\
 Makes stores of short values, long values, cold ones of both, many versions, small regions and raw
@@ -117,8 +117,8 @@ def bench(
     answer: Output,
 ) -> None:
     """Measure, and show what was found."""
-    from bkctl.bench.run import BenchRequest, run_bench
-    from bkctl.bench.stores import KINDS
+    from bkctl.commands.benchmark.run import BenchRequest, run_bench
+    from bkctl.commands.benchmark.stores import KINDS
 
     for path in (output, chart, page):
         _check_writable(path)
@@ -164,7 +164,7 @@ def _job_counts(text: str) -> tuple[int, ...]:
 
 
 def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw) -> OwnStore:
-    from bkctl.bench.run import OwnStore
+    from bkctl.commands.benchmark.run import OwnStore
 
     raw.family()
     window.check()
@@ -181,7 +181,7 @@ def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw
 def _watcher(mode: str) -> SilentWatcher:
     import sys
 
-    from bkctl.bench.progress import make_watcher
+    from bkctl.commands.benchmark.progress import make_watcher
 
     return make_watcher(mode, sys.stderr, options.notify)
 
@@ -206,7 +206,7 @@ def _read(path: Path) -> str:
 
 
 def _check_page(page: Path) -> None:
-    from bkctl.bench.table import BEGIN, END, parts
+    from bkctl.commands.benchmark.table import BEGIN, END, parts
 
     if parts(_read(page)) is None:
         raise UsageError(f"{page}: the tables' place is not marked; add lines {BEGIN} and {END}")
@@ -215,7 +215,7 @@ def _check_page(page: Path) -> None:
 def _load(path: Path) -> Findings:
     import json
 
-    from bkctl.bench.results import parse_findings
+    from bkctl.commands.benchmark.results import parse_findings
 
     text = _read(path)
     try:
@@ -236,8 +236,8 @@ def _show(
 ) -> None:
     import json
 
-    from bkctl.bench.chart import draw
-    from bkctl.bench.table import print_findings, put_into
+    from bkctl.commands.benchmark.chart import draw
+    from bkctl.commands.benchmark.table import print_findings, put_into
     from bkctl.ui.output import Page, print_json
 
     with users_own_files():

@@ -1,7 +1,7 @@
 """The regions a store holds, by its own records: RegionLocalState in the `raft` family.
 
     key    01 03 | region id (8, BE) | 01
-    value  protobuf RegionLocalState (bkctl/proto/raft_serverpb.proto)
+    value  protobuf RegionLocalState (bkctl/codec/proto/raft_serverpb.proto)
 
 Source: kvproto, TiKV's components/keys. A store knows its own regions; it does not record who
 leads them.
@@ -14,9 +14,9 @@ from enum import IntEnum
 
 from msgspec import Struct
 
+from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.proto import metapb_pb2, raft_serverpb_pb2
-from bkctl.proto.strict import parse
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 from bkctl.regions.region_map import Skipped
 

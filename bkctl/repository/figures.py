@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from msgspec import Struct
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.layout import is_own, layout_of, least_br, start_of
 from bkctl.repository.archive.meta import PARTIAL_RESULT

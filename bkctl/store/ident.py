@@ -1,6 +1,6 @@
 """A store's own identity: the StoreIdent record.
 
-key 01 01 in `default`: protobuf StoreIdent (bkctl/proto/raft_serverpb.proto)
+key 01 01 in `default`: protobuf StoreIdent (bkctl/codec/proto/raft_serverpb.proto)
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.proto import raft_serverpb_pb2
-from bkctl.proto.strict import parse
 
 IDENT_KEY = b"\x01\x01"
 _RAW_START, _RAW_END = b"r", b"s"

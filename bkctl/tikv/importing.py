@@ -16,8 +16,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.regions.region import Region
 from bkctl.sst.extend import Ending
 from bkctl.tikv.deadline import Cause, Deadline

@@ -14,10 +14,10 @@ from typing import Any
 
 from msgspec import Struct
 
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import Action, CheckTxnStatusResponse, LockInfo, Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import Action, CheckTxnStatusResponse, LockInfo, Op
 from bkctl.tikv.batches import answers_by_region
 from bkctl.tikv.tikv import StoreClient
 

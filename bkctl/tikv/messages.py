@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import Struct
 
+from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process.threads import Threads
-from bkctl.proto import metapb_pb2, pdpb_pb2
 from bkctl.regions.region import Region
 from bkctl.security import Tls
 from bkctl.tikv.channels import Channels
@@ -23,7 +23,7 @@ from bkctl.tikv.deadline import Cause, Deadline
 from bkctl.tikv.messages import read_region
 
 if TYPE_CHECKING:
-    from bkctl.proto.pdpb_pb2_grpc import PDStub
+    from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
 DEADLINE_SECONDS = 30.0
 """For an answer of PD, whoever leads it meanwhile."""
@@ -267,7 +267,7 @@ class PdClient:
         """The leader's answer; with `refusals` also one that says what is wrong."""
         import grpc
 
-        from bkctl.proto.pdpb_pb2_grpc import PDStub
+        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
         deadline = deadline or self.deadline()
         while True:
@@ -303,7 +303,7 @@ class PdClient:
     def _ask_member(self, endpoint: str, deadline: Deadline) -> str | None:
         import grpc
 
-        from bkctl.proto.pdpb_pb2_grpc import PDStub
+        from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
         share = max(deadline.left / (len(self._given) + 1), 0.1)
         try:

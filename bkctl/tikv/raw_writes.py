@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
 from bkctl.tikv.batches import answers_by_region
 from bkctl.tikv.tikv import StoreClient
 

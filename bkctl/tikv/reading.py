@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
 from bkctl.regions.region import Region
 from bkctl.tikv.deadline import Cause
 from bkctl.tikv.refusals import AnswerTooLargeError

@@ -5,8 +5,8 @@ Source: what client-go (internal/locate/region_request.go) does at each of error
 
 from __future__ import annotations
 
+from bkctl.codec.proto import errorpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import errorpb_pb2
 from bkctl.regions.region import Region
 from bkctl.tikv.deadline import Cause
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
+from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import DEADLINE_SECONDS, StoreClient
 

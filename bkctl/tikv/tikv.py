@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import Struct
 
 from bkctl.codec import memcomparable
+from bkctl.codec.proto import errorpb_pb2, import_service_pb2, metapb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import errorpb_pb2, import_service_pb2, metapb_pb2
 from bkctl.regions.region import Peer, Region
 from bkctl.tikv.deadline import Cause
 from bkctl.tikv.messages import context_of, read_region
@@ -25,8 +25,8 @@ from bkctl.tikv.region_cache import RegionCache
 if TYPE_CHECKING:
     import grpc
 
-    from bkctl.proto.import_service_pb2_grpc import ImportSSTStub
-    from bkctl.proto.tikvpb_pb2_grpc import TikvStub
+    from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
+    from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
 DEADLINE_SECONDS = 60.0
 """For a request, whatever its region goes through meanwhile."""
@@ -187,8 +187,8 @@ class StoreClient:
 
     def services_of(self, store_id: int) -> Services:
         """What a store serves, by its number; raises as `store` does."""
-        from bkctl.proto.import_service_pb2_grpc import ImportSSTStub
-        from bkctl.proto.tikvpb_pb2_grpc import TikvStub
+        from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
+        from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
         store = self.store(store_id)
         addresses = store.address, store.import_address

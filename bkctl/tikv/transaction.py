@@ -14,11 +14,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import KeyError as Refusal
+from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import KeyError as Refusal
-from bkctl.proto.kvrpcpb_pb2 import Op
 from bkctl.tikv.batches import answers_by_region
 from bkctl.tikv.deadline import Cause
 from bkctl.tikv.locks import LockResolver, check_answer

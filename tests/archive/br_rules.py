@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 
 DEFAULT, WRITE = "default", "write"
 _SEMVER = re.compile(r"\d+\.\d+\.\d+(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?")

@@ -16,7 +16,7 @@ from operator import xor
 from pathlib import Path
 from typing import Any
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 
 PUBLIC = 5
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.backup_dir import BackupDir, BackupEntry, StoredMeta, list_backups
 from bkctl.repository.archive.meta import BackupFile, BackupMeta
 from bkctl.repository.archive.report import RangeCounts, Report

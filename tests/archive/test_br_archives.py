@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.cipher import Cipher
+from bkctl.codec.proto import backup_pb2
 from bkctl.mvcc.keys import versioned_key
-from bkctl.proto import backup_pb2
 from bkctl.store.ident import API_V2
 from bkctl.tidb.keys import parse_written, table_prefix
 from examples.tikv_store import TikvStore

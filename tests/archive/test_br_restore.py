@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 from bkctl.sst.reader import FileReader, SstReader
 from examples.make_store import END_TS, MID_TS
 from tests.backup.helpers import backup, regions_from

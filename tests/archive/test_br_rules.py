@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 from tests.archive.br_rules import problems_of
 from tests.oracles import require_shared
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 from examples.tikv_store import TikvStore
 from tests.archive.br_tables import TablesArchive
 from tests.backup.helpers import backup

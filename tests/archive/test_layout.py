@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 from bkctl.repository.archive.layout import layout_of, reader_of
 from bkctl.store.ident import API_V1, API_V2
 

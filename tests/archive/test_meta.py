@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.meta import (
     BackupFile,
     BackupMeta,

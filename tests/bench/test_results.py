@@ -8,9 +8,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bkctl.bench.chart import draw
-from bkctl.bench.results import Findings, Result, Run, StoreFacts, parse_findings
-from bkctl.bench.table import BEGIN, END, markdown, parts, put_into
+from bkctl.commands.benchmark.chart import draw
+from bkctl.commands.benchmark.results import Findings, Result, Run, StoreFacts, parse_findings
+from bkctl.commands.benchmark.table import BEGIN, END, markdown, parts, put_into
 from bkctl.errors import UsageError
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from bkctl.backup.changes import find_changes
-from bkctl.bench import stores
-from bkctl.bench.stores import (
+from bkctl.commands.benchmark import stores
+from bkctl.commands.benchmark.stores import (
     END_TS,
     INCREMENT_TS,
     KINDS,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.proto import kvrpcpb_pb2
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 from tests.standin.cluster import Cluster

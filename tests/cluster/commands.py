@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
-from bkctl.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 
 ROLES = ("voter", "learner", "incoming", "demoting")
 STATES = {"normal": 0, "applying": 1, "tombstone": 2, "merging": 3}

@@ -23,7 +23,7 @@ from bkctl.cluster.raft.applying import Applying, ApplyLog, Finish, PinLog, Read
 from bkctl.cluster.raft.locate import EnginePlace
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
-from bkctl.proto import raft_serverpb_pb2
+from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.ident import StoreIdent
 from bkctl.store.raft_log_mode import RaftLogMode
 from tests.cluster.machine import Replica, Store

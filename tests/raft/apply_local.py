@@ -13,7 +13,7 @@ from typing import Any
 
 from rocksdict import Options, Rdict, SstFileWriter
 
-from bkctl.proto import raft_serverpb_pb2
+from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.apply_cluster import Cluster, Logged, key_of
 from tests.raft.apply_model import (
     OWN,

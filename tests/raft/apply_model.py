@@ -11,7 +11,7 @@ import itertools
 from dataclasses import dataclass, field
 from typing import Any
 
-from bkctl.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2
+from bkctl.codec.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2
 
 Command = dict[str, Any]
 FAMILIES = ("default", "lock", "write")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.proto import raft_serverpb_pb2
+from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.apply_model import Peer, Region, encode
 from tests.raft.logged import Logged, admin, merging, peers, put, region
 

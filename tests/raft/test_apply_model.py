@@ -12,7 +12,7 @@ from bkctl.cluster.raft.applying import Applying, ApplyLog, Finish, PinLog, Read
 from bkctl.cluster.raft.locate import find_raft_log
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
-from bkctl.proto import raft_serverpb_pb2
+from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.raft_log_mode import RaftLogMode
 from bkctl.store.source import SourceOptions
 from tests.raft.apply_cluster import Cluster

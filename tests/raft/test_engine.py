@@ -11,8 +11,8 @@ from bkctl.cluster.raft import blocks
 from bkctl.cluster.raft.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft.log import StoreKey
 from bkctl.cluster.raft.log_file import PlainFile
+from bkctl.codec.proto import eraftpb_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.proto import eraftpb_pb2
 from tests.raft.logs import add, indexes, make_log, state
 from tests.raft.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
 

@@ -14,7 +14,7 @@ from bkctl.cluster.raft.applying import Applying, ApplyLog, Finish, PinLog, Read
 from bkctl.cluster.raft.locate import EnginePlace
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
-from bkctl.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.store.raft_log_mode import RaftLogMode
 from bkctl.store.source import SourceOptions
 from tests.commands.console import bkctl

@@ -12,8 +12,8 @@ from bkctl.cluster.raft.applying import pin_raft_log
 from bkctl.cluster.raft.engine import PinnedRaftEngine
 from bkctl.cluster.raft.locate import EnginePlace, find_raft_log
 from bkctl.cluster.raft.log import RaftLog
-from bkctl.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
-from bkctl.proto.strict import parse
+from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.store.database import Database
 from bkctl.store.flush import flush_logs
 from bkctl.store.layout import StoreLayout

@@ -11,7 +11,7 @@ from bkctl.cluster.raft.log_file import FileId, LogFile, PlainFile, Queue, parse
 from bkctl.cluster.raft.replay import Replay
 from bkctl.cluster.raft.table import RegionTable, place_of
 from bkctl.cluster.raft.walk import Walk
-from bkctl.proto import raft_serverpb_pb2
+from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.plain import Region, State, files, read_log
 from tests.raft.simulator import KEYS, Simulator
 from tests.soak import rounds

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import lz4.block
 
-from bkctl.proto import eraftpb_pb2
+from bkctl.codec.proto import eraftpb_pb2
 
 MAGIC = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5"
 GROUP_KEY = b"__\x01"

@@ -17,10 +17,10 @@ from msgspec import structs
 
 from bkctl.backup.backup import take_backup
 from bkctl.codec.cipher import Cipher
+from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.region_options import load_region_map
 from bkctl.errors import BkctlError
 from bkctl.mvcc.keys import versioned_key
-from bkctl.proto import encryptionpb_pb2 as pb
 from bkctl.sst.writer import Compression
 from bkctl.store.database import Database
 from bkctl.store.encrypted_database import EncryptedDatabase

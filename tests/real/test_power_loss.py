@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from bkctl.cluster.stores import open_source
+from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.errors import BkctlError
-from bkctl.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.store.database import Database
 from bkctl.store.source import SourceOptions
 from tests.commands.console import bkctl

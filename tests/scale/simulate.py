@@ -33,8 +33,8 @@ from bkctl.backup.backup import take_backup
 from bkctl.backup.cover import cover_of
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.scope import Scope
-from bkctl.bench.stores import END_TS, KINDS, make_store
 from bkctl.codec.memcomparable import encode
+from bkctl.commands.benchmark.stores import END_TS, KINDS, make_store
 from bkctl.process.events import SilentListener
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan

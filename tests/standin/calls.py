@@ -8,7 +8,7 @@ from typing import Any, NoReturn, TypeVar
 
 import grpc
 
-from bkctl.proto import errorpb_pb2
+from bkctl.codec.proto import errorpb_pb2
 from tests.standin.faults import Fault
 from tests.standin.regions import Region
 from tests.standin.state import Refused, State, Store

@@ -18,10 +18,10 @@ from types import TracebackType
 
 import grpc
 
-from bkctl.proto import raft_serverpb_pb2
-from bkctl.proto.import_service_pb2_grpc import add_ImportSSTServicer_to_server
-from bkctl.proto.pdpb_pb2_grpc import add_PDServicer_to_server
-from bkctl.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
+from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.codec.proto.import_service_pb2_grpc import add_ImportSSTServicer_to_server
+from bkctl.codec.proto.pdpb_pb2_grpc import add_PDServicer_to_server
+from bkctl.codec.proto.tikvpb_pb2_grpc import add_TikvServicer_to_server
 from tests.standin.data import Change, FileReader, StoreData
 from tests.standin.faults import Faults
 from tests.standin.importing import ImportService

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import grpc
 
-from bkctl.proto import errorpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import (
+from bkctl.codec.proto import errorpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import (
     BatchRollbackRequest,
     BatchRollbackResponse,
     CheckSecondaryLocksRequest,

@@ -14,8 +14,8 @@ from typing import NoReturn
 
 import grpc
 
-from bkctl.proto import errorpb_pb2, import_sstpb_pb2
-from bkctl.proto.import_service_pb2 import (
+from bkctl.codec.proto import errorpb_pb2, import_sstpb_pb2
+from bkctl.codec.proto.import_service_pb2 import (
     DownloadError,
     DownloadRequest,
     DownloadResponse,
@@ -27,7 +27,7 @@ from bkctl.proto.import_service_pb2 import (
     UploadRequest,
     UploadResponse,
 )
-from bkctl.proto.import_service_pb2_grpc import ImportSSTServicer
+from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTServicer
 from tests.standin.api import V1, V1TTL
 from tests.standin.calls import LATE, Calls, Failed
 from tests.standin.data import FileFacts

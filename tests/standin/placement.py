@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from bkctl.proto import metapb_pb2, pdpb_pb2
-from bkctl.proto.pdpb_pb2_grpc import PDServicer
+from bkctl.codec.proto import metapb_pb2, pdpb_pb2
+from bkctl.codec.proto.pdpb_pb2_grpc import PDServicer
 from tests.standin.faults import Fault
 from tests.standin.regions import Region, Regions
 from tests.standin.state import LOGICAL_BITS, State

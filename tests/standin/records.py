@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from bkctl.proto import kvrpcpb_pb2
+from bkctl.codec.proto import kvrpcpb_pb2
 
 MAX_TS = (1 << 64) - 1
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from bkctl.proto import metapb_pb2
+from bkctl.codec.proto import metapb_pb2
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,10 @@ from pathlib import Path
 import grpc
 import rocksdict
 
-from bkctl.proto import import_sstpb_pb2, kvrpcpb_pb2, metapb_pb2
-from bkctl.proto.import_service_pb2 import IngestResponse, MultiIngestRequest, UploadRequest
-from bkctl.proto.import_service_pb2_grpc import ImportSSTStub
-from bkctl.proto.tikvpb_pb2_grpc import TikvStub
+from bkctl.codec.proto import import_sstpb_pb2, kvrpcpb_pb2, metapb_pb2
+from bkctl.codec.proto.import_service_pb2 import IngestResponse, MultiIngestRequest, UploadRequest
+from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
+from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 from tests.standin.cluster import Cluster
 from tests.standin.regions import Region
 

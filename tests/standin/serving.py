@@ -7,8 +7,8 @@ from itertools import islice
 
 import grpc
 
-from bkctl.proto import errorpb_pb2, kvrpcpb_pb2
-from bkctl.proto.tikvpb_pb2_grpc import TikvServicer
+from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2
+from bkctl.codec.proto.tikvpb_pb2_grpc import TikvServicer
 from tests.standin.api import problem_with
 from tests.standin.calls import Calls
 from tests.standin.ending import EndingCalls

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from bkctl.proto import errorpb_pb2, kvrpcpb_pb2, metapb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2, metapb_pb2, raft_serverpb_pb2
 from tests.standin.data import Change, FileFacts, FileReader, StoreData
 from tests.standin.faults import Fault, Faults
 from tests.standin.records import decode_key, encode_key

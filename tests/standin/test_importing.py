@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from bkctl.proto import import_sstpb_pb2
+from bkctl.codec.proto import import_sstpb_pb2
 from tests.standin.cluster import Cluster
 from tests.standin.faults import Fault
 from tests.standin.records import Write, encode_key, versioned

@@ -11,9 +11,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from bkctl.proto import kvrpcpb_pb2, pdpb_pb2
-from bkctl.proto.pdpb_pb2_grpc import PDStub
-from bkctl.proto.tikvpb_pb2_grpc import TikvStub
+from bkctl.codec.proto import kvrpcpb_pb2, pdpb_pb2
+from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
+from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 from tests.standin.certificates import make_certificates
 from tests.standin.cluster import Cluster
 from tests.standin.placement import CLUSTER_ID

@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from bkctl.proto import kvrpcpb_pb2
+from bkctl.codec.proto import kvrpcpb_pb2
 from tests.standin.cluster import Cluster
 from tests.standin.records import Lock, encode_key
 from tests.standin.requests import Caller, context_of

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.proto import kvrpcpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import (
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import (
     Action,
     CheckTxnStatusRequest,
     CheckTxnStatusResponse,

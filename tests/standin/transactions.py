@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from bkctl.proto import kvrpcpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import Action, CheckTxnStatusRequest, CheckTxnStatusResponse
+from bkctl.codec.proto import kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import Action, CheckTxnStatusRequest, CheckTxnStatusResponse
 from tests.standin.data import Change, StoreData
 from tests.standin.records import (
     MAX_TS,

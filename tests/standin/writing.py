@@ -12,8 +12,8 @@ from typing import Protocol, TypeVar
 
 import grpc
 
-from bkctl.proto import errorpb_pb2, kvrpcpb_pb2
-from bkctl.proto.kvrpcpb_pb2 import (
+from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import (
     Mutation,
     Op,
     PrewriteRequest,

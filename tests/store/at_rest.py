@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.ciphers.algorithms import AES, SM4
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
-from bkctl.proto import encryptionpb_pb2 as pb
+from bkctl.codec.proto import encryptionpb_pb2 as pb
 
 SEEN_AT = "/var/lib/tikv/first/tikv1"
 METHODS: dict[str, tuple[Any, int]] = {

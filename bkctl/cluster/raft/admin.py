@@ -18,7 +18,7 @@ from bkctl.cluster.raft.region import (
     Replica,
     copy_of,
 )
-from bkctl.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 
 _Admin = raft_cmdpb_pb2.AdminRequest
 _MAX = (1 << 64) - 1

@@ -25,8 +25,8 @@ from bkctl.cluster.raft.region import ContradictionError, RejectedError, Replica
 from bkctl.cluster.raft.replicas import Replicas
 from bkctl.cluster.raft.unapplied import complete_through
 from bkctl.cluster.raft.writes import FindSst, Writer
+from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import eraftpb_pb2, raft_cmdpb_pb2
 
 _COMMIT_MERGE = raft_cmdpb_pb2.CommitMerge
 

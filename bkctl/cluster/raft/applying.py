@@ -30,8 +30,8 @@ from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft.replica_status import ReplicaStatus, status_of_replica
 from bkctl.cluster.raft.replicas import Replicas
 from bkctl.cluster.raft.rocksdb import PinnedRaftRocks
+from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StorageError
-from bkctl.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.store.ident import IDENT_KEY, StoreIdent, parse_store_ident
 from bkctl.store.layout import locate
 from bkctl.store.raft_log_mode import RaftLogMode

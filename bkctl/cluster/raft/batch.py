@@ -6,10 +6,10 @@ A file holds one behind the other (`log_file`):
     | the entries' bytes | crc32 (4, LE) |          both absent where items begin right here, at 16
     | count | item | item | … | crc32 (4, LE) |                        the numbers here are varints
 
-The entries' bytes are protobuf Entry messages (bkctl/proto/eraftpb.proto) of all regions in the
-batch. compression 0: as they are; 1: | plain size (4, LE) | LZ4 block |. The checksum is over what
-is stored. In files of version 2 that of the items is XORed with the file's number, so that what an
-earlier use of a recycled file left does not count. An item:
+The entries' bytes are protobuf Entry messages (bkctl/codec/proto/eraftpb.proto) of all regions in
+the batch. compression 0: as they are; 1: | plain size (4, LE) | LZ4 block |. The checksum is over
+what is stored. In files of version 2 that of the items is XORed with the file's number, so that
+what an earlier use of a recycled file left does not count. An item:
 
     region id | 01 | count | index of the first | where each ends in the plain bytes …     entries
     region id | 02 01                                              the region goes, all that it has

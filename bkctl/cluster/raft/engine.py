@@ -21,9 +21,9 @@ from bkctl.cluster.raft.log_file import FileId, LogFile, OpenFile, PlainFile, Qu
 from bkctl.cluster.raft.replay import Replay
 from bkctl.cluster.raft.table import RegionTable, place_of
 from bkctl.cluster.raft.walk import Walk
+from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import making_files
-from bkctl.proto import eraftpb_pb2, raft_serverpb_pb2
 
 _ATTEMPTS = 20
 _STORE = 0

@@ -14,9 +14,9 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
+from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
-from bkctl.proto.strict import parse
 
 Command = raft_cmdpb_pb2.RaftCmdRequest
 

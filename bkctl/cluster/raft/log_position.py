@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from bkctl.cluster.raft.log import RaftLog
 from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, Replica
+from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import raft_serverpb_pb2
 
 
 class LogPosition(Struct, frozen=True):

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from bkctl.codec.proto import metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 
 NORMAL = raft_serverpb_pb2.Normal
 APPLYING = raft_serverpb_pb2.Applying

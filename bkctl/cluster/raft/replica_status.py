@@ -10,8 +10,8 @@ from msgspec import Struct
 
 from bkctl.cluster.raft.region import MERGING, TOMBSTONE, Replica
 from bkctl.codec.json_struct import Count, Hex
+from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import metapb_pb2, raft_serverpb_pb2
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft.apply import Progress

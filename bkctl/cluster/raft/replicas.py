@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator
 from bkctl.cluster.raft.kv import KvStore
 from bkctl.cluster.raft.log_position import initial_apply_state
 from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, Replica
+from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.proto import raft_serverpb_pb2
-from bkctl.proto.strict import parse
 from bkctl.regions.local_state import damaged_record, region_state_key
 
 RAFT = "raft"

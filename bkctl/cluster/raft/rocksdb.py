@@ -3,8 +3,8 @@
 In the `default` family, with region ids and indexes as eight bytes, BE:
 
     01 01                          StoreIdent
-    01 02 | region id | 01 | index   an entry (bkctl/proto/eraftpb.proto)
-    01 02 | region id | 02           RaftLocalState (bkctl/proto/raft_serverpb.proto)
+    01 02 | region id | 01 | index   an entry (bkctl/codec/proto/eraftpb.proto)
+    01 02 | region id | 02           RaftLocalState (bkctl/codec/proto/raft_serverpb.proto)
 
 Entries that are compacted, or replaced by fewer, are deleted. Source: TiKV's
 components/engine_rocks/src/raft_engine.rs and components/keys.
@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from bkctl.cluster.raft.log import RaftLog, StoreKey, parse_entry, parse_state
+from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.store.database import Database
 from bkctl.store.flush import flush_logs
 from bkctl.store.layout import StoreLayout

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 from bkctl.cluster.raft.log import command_of
 from bkctl.cluster.raft.writes import WRITE
+from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.proto import raft_cmdpb_pb2
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from bkctl.cluster.raft.log import RaftLog
-    from bkctl.proto import eraftpb_pb2
+    from bkctl.codec.proto import eraftpb_pb2
 
 _MOST = 4096
 _VALUES = ("", "default")

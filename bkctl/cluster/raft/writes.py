@@ -15,7 +15,7 @@ from pathlib import Path
 
 from bkctl.cluster.raft.kv import KvStore
 from bkctl.cluster.raft.region import ContradictionError, RejectedError, Replica
-from bkctl.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
+from bkctl.codec.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
 
 DEFAULT, WRITE = "default", "write"
 _DATA, _DATA_END = b"z", b"{"

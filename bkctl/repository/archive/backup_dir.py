@@ -23,9 +23,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import interrupts
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.encryption import without_idle_ivs
 from bkctl.repository.archive.layout import is_own
 from bkctl.repository.archive.meta import BackupMeta, encode_meta, read_meta

@@ -8,7 +8,7 @@ none   neither, and no tables: transactional, as bkctl wrote it before it marked
 
 from __future__ import annotations
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 from bkctl.store.ident import API_V2
 
 RAW, TXN, FULL, NONE = "raw", "txn", "full", "none"

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from bkctl.codec.proto import wire
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError
-from bkctl.proto import wire
 
 _MAX_ENTRY_BYTES = 1 << 20
 

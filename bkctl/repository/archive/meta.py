@@ -20,8 +20,8 @@ from contextlib import AbstractContextManager, nullcontext
 from msgspec import Struct
 
 from bkctl.codec.json_struct import Count, Hex
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.coverage import KeyRange
 from bkctl.repository.archive.layout import start_of
 from bkctl.repository.archive.meta_walk import (

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Protocol
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.messages import fields_of, parsed, take_entry
 from bkctl.repository.archive.schema_message import SchemaEntry, read_entry
 from bkctl.storage.base import check_name

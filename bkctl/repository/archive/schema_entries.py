@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.messages import fields_of, take_entry
 from bkctl.repository.archive.names import META_NAME

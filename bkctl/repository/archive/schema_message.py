@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.messages import fields_of, take_entry
 from bkctl.storage.base import check_name
 

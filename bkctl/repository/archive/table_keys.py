@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from bkctl.codec.proto import backup_pb2
 from bkctl.errors import UsageError
-from bkctl.proto import backup_pb2
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.messages import parsed

@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from bkctl.proto import backup_pb2
+from bkctl.codec.proto import backup_pb2
 
 MAX_INLINE_BYTES = 8 << 20
 """So much of a kind is in backupmeta; of more, all is in objects of about that size."""

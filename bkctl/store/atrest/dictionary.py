@@ -16,9 +16,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.proto import encryptionpb_pb2
 from bkctl.sst.source import FileReader
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.atrest.file_dict import FILE_DICT, FileDictionary

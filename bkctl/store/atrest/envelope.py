@@ -3,7 +3,7 @@
     file      header (16) | content | log records (file.dict of version 2 only)
     header    version 1 or 2 (1) | reserved (3) | crc32 of the content (4, BE) | its size (8, BE)
 
-    content   EncryptedContent (bkctl/proto/encryptionpb.proto), by its metadata:
+    content   EncryptedContent (bkctl/codec/proto/encryptionpb.proto), by its metadata:
               "method" is "plaintext", and the content is what it is
               "method" is "aes256-gcm", "iv" 12 bytes, "aes_gcm_tag" 16 bytes; encrypted by a master
               key, which "kms_vendor" and "kms_ciphertext_key" tell to be one that a KMS keeps
@@ -21,10 +21,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Struct
 
+from bkctl.codec.proto import encryptionpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.proto import encryptionpb_pb2
-from bkctl.proto.strict import parse
 from bkctl.store.atrest.master_key import MasterKey, MasterKeys
 
 HEADER_SIZE = 16

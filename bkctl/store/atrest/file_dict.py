@@ -22,10 +22,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from bkctl.codec.proto import encryptionpb_pb2
+from bkctl.codec.proto.strict import has_unknown_fields, parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import open_regular
-from bkctl.proto import encryptionpb_pb2
-from bkctl.proto.strict import has_unknown_fields, parse
 from bkctl.store.atrest.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
 from bkctl.store.atrest.master_key import MasterKeys
 

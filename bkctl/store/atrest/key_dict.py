@@ -11,9 +11,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from bkctl.codec.cipher import ALL_KEY_SIZES, Cipher
+from bkctl.codec.proto import encryptionpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.proto import encryptionpb_pb2
-from bkctl.proto.strict import parse
 from bkctl.store.atrest.envelope import read_envelope
 from bkctl.store.atrest.master_key import MasterKeys
 

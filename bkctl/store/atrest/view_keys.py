@@ -2,7 +2,7 @@
 
     length of what follows (8, LE) | KeyDictionary | FileDictionary, by names in the view's folder
 
-Both are as TiKV has them (bkctl/proto/encryptionpb.proto).
+Both are as TiKV has them (bkctl/codec/proto/encryptionpb.proto).
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from bkctl.codec.cipher import Cipher
+from bkctl.codec.proto import encryptionpb_pb2
+from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.proto import encryptionpb_pb2
-from bkctl.proto.strict import parse
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.atrest.key_dict import METHODS
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.proto import encryptionpb_pb2 as pb
 from bkctl.store.atrest.file_dict import FileDictionary
 from bkctl.store.atrest.master_key import MasterKeys
 from tests.store.at_rest import INSERT, REMOVE, file_dict, header, record, sealed

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.errors import CorruptionError, SourceError, UsageError
-from bkctl.proto import encryptionpb_pb2 as pb
 from bkctl.store.atrest.key_dict import KeyDictionary
 from bkctl.store.atrest.master_key import MasterKeys
 from bkctl.store.tikv_config import read_tikv_config
