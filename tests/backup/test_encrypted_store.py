@@ -217,7 +217,7 @@ class Sending(NoopStorage):
 
 def test_a_waiting_file_is_made_plain_in_memory(tmp_path: Path) -> None:
     storage = Sending()
-    saver = Saver(storage, "b", seal=KEY)
+    saver = Saver(storage, "b", staging_cipher=KEY)
 
     def described(finished: FinishedSst) -> BackupFile:
         sha256, size = finished.sha256, finished.size
@@ -253,7 +253,7 @@ def test_a_task_shows_no_key(tmp_path: Path) -> None:
         storage=parse_storage("noop://"),
         name="b",
         staging=tmp_path,
-        seal=KEY,
+        staging_cipher=KEY,
     )
     assert KEY.key.hex() not in repr(task)
     assert repr(KEY.key)[2:-1] not in repr(task)
@@ -266,7 +266,7 @@ def test_without_its_key_nothing_is_begun(
     with pytest.raises(SourceError, match="--master-key FILE"):
         backup(store.path, tmp_path / "r", end_ts=END_TS)
     store.write_key_file(store.key_file, bytes(32))
-    with pytest.raises(SourceError, match="not sealed by the master key"):
+    with pytest.raises(SourceError, match="not encrypted by the master key"):
         take(store, tmp_path / "r", end_ts=END_TS)
     assert not (tmp_path / "r").exists()
 

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup import replan
-from bkctl.backup.execute import parts_of
+from bkctl.backup.execute import pieces_of
 from bkctl.regions import pd
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
@@ -162,16 +162,16 @@ def test_pd_is_to_be_named(store: Path, tmp_path: Path) -> None:
 def test_a_range_is_tried_again_as_it_is_read_now() -> None:
     whole = BackupRange(WHOLE, KEYS[3], b"", False, takes_all=True)
     now = [BackupRange(LEFT, b"", CUT, False), BackupRange(RIGHT, CUT, b"", False)]
-    parts = parts_of(whole, now)
+    parts = pieces_of(whole, now)
     assert [(each.region.id, each.start_key, each.end_key) for each in parts] == [
         (2, KEYS[3], CUT),
         (9, CUT, b""),
     ]
     assert all(each.takes_all for each in parts)
-    assert parts_of(whole, now[:1]) == []
-    assert parts_of(whole, now[1:]) == []
-    assert parts_of(whole, []) == []
+    assert pieces_of(whole, now[:1]) == []
+    assert pieces_of(whole, now[1:]) == []
+    assert pieces_of(whole, []) == []
     inner = replace(whole, start_key=KEYS[3], end_key=KEYS[5])
-    assert [each.end_key for each in parts_of(inner, now)] == [KEYS[5]]
+    assert [each.end_key for each in pieces_of(inner, now)] == [KEYS[5]]
     behind = replace(whole, start_key=KEYS[13], end_key=KEYS[14])
-    assert [each.region.id for each in parts_of(behind, now)] == [9]
+    assert [each.region.id for each in pieces_of(behind, now)] == [9]

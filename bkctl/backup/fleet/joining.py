@@ -44,7 +44,7 @@ class Joined(Struct, frozen=True):
 
     scope: Scope
     base: Base
-    parts_folder: PartsFolder
+    folder: PartsFolder
     state: State
     quorum: Quorum
 
@@ -107,7 +107,7 @@ class Joining:
             state = replace(state, ident=replace(state.ident, api_version=api_version))
             records.record(state)
             scope = replace(scope, api_version=api_version)
-        return Joined(scope, base, records.parts_folder, state, quorum)
+        return Joined(scope, base, records.folder, state, quorum)
 
     def _check(self, ident: StoreIdent, source: RaftSource) -> None:
         if not ident.store_id or not ident.cluster_id:
@@ -118,8 +118,8 @@ class Joining:
         end_ts = self._request.scope.end_ts
         if not is_over(end_ts, self._begun * 1000, is_live=source.is_live):
             raise UsageError(
-                f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s ago, "
-                f"and {source.path} is in use: what is committed up to then may still be on its "
+                f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s "
+                f"ago, and {source.path} is in use: what is committed up to then may still be on its "
                 "way; run --part later, or give an earlier one"
             )
 
@@ -134,7 +134,7 @@ class Joining:
         base = find_start(request, scope, subject, self._storage)
         scope = replace(scope, start_ts=base.start_ts)
         keep_from_gc(request, scope, ident.cluster_id, base)
-        parts_folder = PartsFolder(
+        folder = PartsFolder(
             self._storage, request.name or default_backup_name(scope.end_ts, scope.kind)
         )
         settings = {
@@ -143,12 +143,12 @@ class Joining:
         }
         if request.schemas is False:
             settings["schemas"] = False
-        _claim(parts_folder, settings)
+        _claim(folder, settings)
         self._held.enter_context(
-            parts_folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)
+            folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)
         )
-        _refuse_sealed(parts_folder)  # which may have happened meanwhile, but cannot from here on
-        records = _OwnRecords(parts_folder, ident.store_id, settings_digest(settings), self._notify)
+        _refuse_sealed(folder)  # which may have happened meanwhile, but cannot from here on
+        records = _OwnRecords(folder, ident.store_id, settings_digest(settings), self._notify)
         return scope, base, records
 
 
@@ -157,10 +157,10 @@ def is_over(end_ts: int, pinned_ms: float, *, is_live: bool) -> bool:
     return pinned_ms >= physical_ms(end_ts) + (CLOCK_SKEW_MS if is_live else 0)
 
 
-def _claim(parts_folder: PartsFolder, settings: Mapping[str, object]) -> None:
+def _claim(folder: PartsFolder, settings: Mapping[str, object]) -> None:
     """Take the backup's name for this part and all others, or find it taken for them."""
-    backup_dir = parts_folder.backup_dir
-    _refuse_sealed(parts_folder)
+    backup_dir = folder.backup_dir
+    _refuse_sealed(folder)
     if backup_dir.read_claim() is None:
         try:
             backup_dir.claim(claim_info("backup --part", settings))
@@ -171,10 +171,10 @@ def _claim(parts_folder: PartsFolder, settings: Mapping[str, object]) -> None:
     check_same_settings(backup_dir, settings)
 
 
-def _refuse_sealed(parts_folder: PartsFolder) -> None:
-    if parts_folder.backup_dir.is_complete():
+def _refuse_sealed(folder: PartsFolder) -> None:
+    if folder.backup_dir.is_complete():
         raise UsageError(
-            f"{parts_folder.backup_dir.where} is sealed already; take part in a new one under another "
+            f"{folder.backup_dir.where} is sealed already; take part in a new one under another "
             "--name"
         )
 
@@ -183,16 +183,16 @@ class _OwnRecords:
     """What the other parts of a backup have recorded, and where this store's own goes."""
 
     def __init__(
-        self, parts_folder: PartsFolder, store_id: int, settings: str, notify: Callable[[str], None]
+        self, folder: PartsFolder, store_id: int, settings: str, notify: Callable[[str], None]
     ) -> None:
-        self.parts_folder, self.store_id, self.settings = parts_folder, store_id, settings
+        self.folder, self.store_id, self.settings = folder, store_id, settings
         self._notify = notify
         self._before = self._read_before()
         self._told: set[str] = set()
 
     def _read_before(self) -> State | None:
         try:
-            return self.parts_folder.read_state(self.store_id)
+            return self.folder.read_state(self.store_id)
         except CorruptionError as e:
             self._notify(f"{e}; it is recorded anew")
             return None
@@ -200,11 +200,11 @@ class _OwnRecords:
     def others(self) -> Sequence[State]:
         """See Records: of those, what can be read and is of this backup."""
         found = []
-        for store_id in self.parts_folder.store_ids("state"):
+        for store_id in self.folder.store_ids("state"):
             if store_id == self.store_id:
                 continue
             try:
-                state = self.parts_folder.read_state(store_id)
+                state = self.folder.read_state(store_id)
             except CorruptionError as e:
                 self._tell(f"{e}; nothing is known of that store")
                 continue
@@ -216,13 +216,13 @@ class _OwnRecords:
 
     def others_signature(self) -> object:
         """See Records."""
-        return self.parts_folder.signature(self.store_id)
+        return self.folder.signature(self.store_id)
 
     def record(self, state: State) -> None:
         """See Records. Raises UsageError for a copy of a store that is older than another one."""
         if self._before is not None:
-            refuse_older_copy(self._before, state, self.parts_folder)
-        self.parts_folder.write_state(state)
+            refuse_older_copy(self._before, state, self.folder)
+        self.folder.write_state(state)
         self._before = state
 
     def _tell(self, message: str) -> None:
@@ -231,7 +231,7 @@ class _OwnRecords:
             self._notify(message)
 
 
-def refuse_older_copy(before: State, state: State, parts_folder: PartsFolder) -> None:
+def refuse_older_copy(before: State, state: State, folder: PartsFolder) -> None:
     """Raise UsageError where a store's log is older than its part has recorded, or damaged since.
 
     A log only grows: of two copies of one store the lesser one must not stand for it.
@@ -250,7 +250,7 @@ def refuse_older_copy(before: State, state: State, parts_folder: PartsFolder) ->
             raise UsageError(
                 f"{state.db}: an older copy of store {state.store_id}, or one that was damaged "
                 f"since, than {before.db or 'the one'} on {before.host or 'another machine'}, "
-                f"which has taken part in backup {parts_folder.name} already: {what}; give that one, or "
+                f"which has taken part in backup {folder.name} already: {what}; give that one, or "
                 "begin anew under another --name"
             )
 

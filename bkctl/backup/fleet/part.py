@@ -171,7 +171,7 @@ def _take(
         executor = workers.electing(joining)
         with open_request(request, executor, is_cancelled, notify) as stores:
             part = joining.joined(stores.ident.api_version)
-            store_id, parts_folder = part.state.store_id, part.parts_folder
+            store_id, parts_folder = part.state.store_id, part.folder
             quorum = part.quorum
             job = Job(
                 request,

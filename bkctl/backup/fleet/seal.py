@@ -89,22 +89,22 @@ def seal(
     at work there, StorageError.
     """
     begun = time.time()
-    parts_folder = PartsFolder(storage, name)
+    folder = PartsFolder(storage, name)
     with contextlib.ExitStack() as held:
         lock = held.enter_context(repository_lock(storage, "seal", notify=notify, wait=wait_lock))
-        settings = read_settings(parts_folder)
-        for store_id in parts_folder.store_ids("state", "lock"):
-            held.enter_context(parts_folder.lock(store_id, "seal", notify, wait_lock))
-        return _Sealing(parts_folder, settings, begun, allow_gaps).run(lock)
+        settings = read_settings(folder)
+        for store_id in folder.store_ids("state", "lock"):
+            held.enter_context(folder.lock(store_id, "seal", notify, wait_lock))
+        return _Sealing(folder, settings, begun, allow_gaps).run(lock)
 
 
 class _Sealing:
     """One attempt to seal."""
 
     def __init__(
-        self, parts_folder: PartsFolder, settings: Settings, begun: float, allow_gaps: bool
+        self, folder: PartsFolder, settings: Settings, begun: float, allow_gaps: bool
     ) -> None:
-        self._parts_folder, self._settings = parts_folder, settings
+        self._folder, self._settings = folder, settings
         self._begun, self._allow_gaps = begun, allow_gaps
         self._amiss = _Complaints()
         self._plain = False
@@ -120,7 +120,7 @@ class _Sealing:
             return self._refused(self._report())
         self._plain = self._settings.has_plain_keys(states[0].ident.api_version)
         plan, cover = self._plan(quorum, base)
-        gathered = gather(self._parts_folder, quorum, plan, self._plain)
+        gathered = gather(self._folder, quorum, plan, self._plain)
         report = self._report(quorum, plan, cover, gathered, base)
         self._check_done(quorum, gathered)
         if not self._allow_gaps:
@@ -132,12 +132,12 @@ class _Sealing:
     def _states(self) -> list[State]:
         """All states; what is wrong with any is told."""
         found: list[State] = []
-        store_ids = self._parts_folder.store_ids("state")
+        store_ids = self._folder.store_ids("state")
         if not store_ids:
             self._amiss.add("no part of it has recorded anything yet")
         for store_id in store_ids:
             try:
-                state = self._parts_folder.read_state(store_id)
+                state = self._folder.read_state(store_id)
             except CorruptionError as e:
                 self._amiss.add(f"{e}; run that part again", "corruption")
                 self._amiss.remedies[store_id] = self._first(store_id)
@@ -160,7 +160,7 @@ class _Sealing:
         if before and state.ident.api_version != before[0].ident.api_version:
             return "its API version is another than that of the others"
         # Two clocks: the machine's, and that of the storage, which may tell times by the second.
-        pinned_ms = min(state.pinned_ms, self._parts_folder.recorded_ms(state.store_id) + 1000)
+        pinned_ms = min(state.pinned_ms, self._folder.recorded_ms(state.store_id) + 1000)
         if not is_over(settings.end_ts, pinned_ms, is_live=state.is_live):
             return (
                 "its part was taken before --end-ts was safely past, so that writes may be missing"
@@ -190,7 +190,7 @@ class _Sealing:
             key_check=str(settings.all.get(KEY_CHECK_SETTING, "")),
         )
         try:
-            base = find_base(self._parts_folder.storage, subject, settings.end_ts)
+            base = find_base(self._folder.storage, subject, settings.end_ts)
         except UsageError as e:
             self._amiss.add(str(e))
             return None
@@ -234,7 +234,7 @@ class _Sealing:
         for brange in gathered.left:
             state = quorum.states[brange.view]
             if state.store_id not in reports:
-                reports[state.store_id] = self._parts_folder.read_report(state.store_id)
+                reports[state.store_id] = self._folder.read_report(state.store_id)
             keys = brange.raw_start_key, brange.raw_end_key
             kind, message = _why_not_done(reports[state.store_id], brange.region.id)
             text = f"the replica on store {state.store_id} counts, whose part has not done it"
@@ -247,14 +247,10 @@ class _Sealing:
         self._amiss.errors.append(RangeError(region_id, *keys, kind, message))
 
     def _again(self, state: State) -> str:
-        return run_again(
-            state, self._settings.all, self._parts_folder.storage.url, self._parts_folder.name
-        )
+        return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
 
     def _first(self, store_id: int) -> str:
-        return run_first(
-            store_id, self._settings.all, self._parts_folder.storage.url, self._parts_folder.name
-        )
+        return run_first(store_id, self._settings.all, self._folder.storage.url, self._folder.name)
 
     def _report(
         self,
@@ -267,13 +263,13 @@ class _Sealing:
         """The report as it would be if nothing were amiss."""
         settings = self._settings
         report = Report(
-            name=self._parts_folder.name,
+            name=self._folder.name,
             status="ok",
             mode=settings.mode,
             start_ts=settings.start_ts,
             end_ts=settings.end_ts,
             cluster_id=settings.cluster_id,
-            storage=self._parts_folder.storage.url,
+            storage=self._folder.storage.url,
             codec=settings.codec,
             started_at=self._begun,
             base=settings.base,
@@ -321,7 +317,7 @@ class _Sealing:
 
     def _told_by(self, state: State, own: KeySet) -> Iterator[tuple[int, KeySet]]:
         """What a part says of its `own` keys; of what it says nothing of, nobody knows."""
-        report = self._parts_folder.read_report(state.store_id) if own else None
+        report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}
         for each in (report and report.covered) or ():
             through = self._settings.end_ts if each.through is None else each.through
@@ -366,19 +362,19 @@ class _Sealing:
 
         def check() -> None:
             lock.check()
-            if self._parts_folder.store_ids("state") != [state.store_id for state in quorum.states]:
+            if self._folder.store_ids("state") != [state.store_id for state in quorum.states]:
                 raise StorageError(
-                    f"{self._parts_folder.backup_dir.where}: another store has taken part meanwhile; "
+                    f"{self._folder.backup_dir.where}: another store has taken part meanwhile; "
                     "nothing is published, seal it again"
                 )
 
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
         if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
-            meta, notes = with_schemas(self._parts_folder.backup_dir, meta, report.covered or ())
+            meta, notes = with_schemas(self._folder.backup_dir, meta, report.covered or ())
             report = structs.replace(report, notes=(*report.notes, *notes))
-        report = self._parts_folder.backup_dir.publish(meta, report, check)
+        report = self._folder.backup_dir.publish(meta, report, check)
         with contextlib.suppress(StorageError):  # the backup counts already
-            self._parts_folder.clear(file.name for file in files)
+            self._folder.clear(file.name for file in files)
         return report
 
 
