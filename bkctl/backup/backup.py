@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -37,7 +38,6 @@ from bkctl.backup.follow import (
     with_reached,
 )
 from bkctl.backup.job import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.named_window import with_window
 from bkctl.backup.opening import Opened, open_request
 from bkctl.backup.outcome import lineages_of, make_meta, make_report, refusal_report
 from bkctl.backup.pace import PaceNotes
@@ -78,6 +78,12 @@ from bkctl.repository.lock import RepositoryLock, of_store, repository_lock
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.ident import API_NAMES, API_V2, raw_window
+from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
+
+if TYPE_CHECKING:
+    from bkctl.backup.job import RunContext
+    from bkctl.backup.opening import Opened
+    from bkctl.backup.request import BackupRequest
 
 _CLOCK_IS_BEHIND = (
     "the store was written to after this machine's now: one of the clocks is wrong, and garbage "
@@ -421,3 +427,25 @@ def _publish(
         if result.has_losses:
             claimed.backup_dir.remove_unnamed({file.name for file in result.files})
     return report
+
+
+def with_window(
+    request: BackupRequest, opened: Opened, store_id: int, context: RunContext
+) -> BackupRequest:
+    """The request with the keys that are meant; raises as `peek_schemas` does, and UsageError."""
+    if request.read_window is None:
+        return request
+    scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
+    found = plan_and_check(opened, wanted_by(request, scope, store_id, context.is_cancelled))
+    with peek_schemas(
+        opened.stores,
+        found.regions,
+        scope.end_ts,
+        context.executor,
+        work_dir=request.source.work_dir,
+        resolves_locks=request.resolve_locks,
+        is_cancelled=context.is_cancelled,
+    ) as schemas:
+        start, end = request.read_window(schemas)
+    scope = structs.replace(request.scope, start_key=start, end_key=end)
+    return structs.replace(request, scope=scope, read_window=None)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from itertools import chain as chained
@@ -32,7 +32,6 @@ from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.contents import family_of_file
 from bkctl.repository.reading import Answer, ChainReader, open_chain
 from bkctl.restore.cluster import ClusterRequest, loader_for
-from bkctl.restore.differences import Counts, differences
 from bkctl.restore.new_records import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.same_tables import Scope, scope_of
 from bkctl.restore.target_cluster import Layout, Reader, check_layout
@@ -346,3 +345,55 @@ def _first_key(file: RecordFile) -> bytes:
     """The first user key of a file."""
     with FileReader(file.path) as reader:
         return split_versioned(next(SstReader(reader, file.path.name).entries(None))[0])[0]
+
+
+class Counts(Struct):
+    """Keys of the backup that the cluster lacks, has otherwise, and has; and those it has alone."""
+
+    missing: int = 0
+    changed: int = 0
+    equal: int = 0
+    surplus: int = 0
+
+    @property
+    def different(self) -> int:
+        """All that are not as in the backup."""
+        return self.missing + self.changed + self.surplus
+
+    def add(self, other: Counts) -> None:
+        """Count others, too."""
+        self.missing += other.missing
+        self.changed += other.changed
+        self.equal += other.equal
+        self.surplus += other.surplus
+
+
+def differences(
+    then: Iterable[Answer], now: Iterable[tuple[bytes, bytes]], counts: Counts
+) -> Iterator[tuple[bytes, Answer | None]]:
+    """Yield each key that is not as it was `then`, with what it was, or None if it was not there.
+
+    Both are in order of keys. `counts` is right once all is read.
+    """
+    pairs = iter(now)
+    key, value = next(pairs, (None, b""))
+    for answer in then:
+        wanted = answer.key
+        while key is not None and key < wanted:
+            counts.surplus += 1
+            yield key, None
+            key, value = next(pairs, (None, b""))
+        if key != wanted:
+            counts.missing += 1
+            yield wanted, answer
+            continue
+        if value == answer.value:
+            counts.equal += 1
+        else:
+            counts.changed += 1
+            yield wanted, answer
+        key, value = next(pairs, (None, b""))
+    while key is not None:
+        counts.surplus += 1
+        yield key, None
+        key, value = next(pairs, (None, b""))

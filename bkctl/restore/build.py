@@ -6,19 +6,22 @@ files hold, what ends is a helper, and an error names the file.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, WorkerDiedError
+from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
 from bkctl.maintain.fetching import PlannedFile, ReadyFile
 from bkctl.maintain.verify.file import Finding
+from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
-from bkctl.restore.check import PRELOAD, CheckFiles, FetchedFile, Unsound, run_check
+from bkctl.process.shortage import what_failed
 from bkctl.sst.soundness import check_sound
 from bkctl.sst.source import FileReader
 from bkctl.store.builder import NamedFile, StoreBuilder
@@ -30,6 +33,7 @@ _FILES_AT_ONCE = 512
 _JOB_BYTES = 8 << 20
 _JOB_SECONDS = 0.05
 _POLL_SECONDS = 0.5
+PRELOAD = "bkctl.sst.soundness"
 
 
 class Inspection:
@@ -150,3 +154,59 @@ def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]
             family,
             [NamedFile(file.planned.shown_name, file.path) for file in files if file.path],
         )
+
+
+class FetchedFile(Struct, frozen=True):
+    """The file at `path`, number `number` of those to restore."""
+
+    number: int
+    shown_name: str
+    path: Path
+
+
+class CheckFiles(Struct, frozen=True):
+    """Look through fetched files in a worker, before RocksDB is given them.
+
+    A file's hash only says that it is the one that backupmeta means, and both may be made by
+    someone who means harm.
+    """
+
+    files: tuple[FetchedFile, ...]
+
+
+class Unsound(Struct, frozen=True):
+    """A file that RocksDB cannot be given, and why; or `error`: that could not be found out."""
+
+    file: FetchedFile
+    what: str = ""
+    error: str = ""
+
+
+def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
+    """Do one CheckFiles in a worker; it tells of those that are Unsound, unless it is cancelled."""
+
+    def advance(size: int) -> None:
+        if cancelled():
+            raise CancelledError(0)
+
+    with contextlib.suppress(CancelledError):
+        for file in job.files:
+            if (unsound := _check(file, advance)) is not None:
+                emit(unsound)
+
+
+def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:
+    from bkctl.sst.soundness import check_sound
+    from bkctl.sst.source import FileReader
+
+    heartbeat.note(file.shown_name)
+    try:
+        with FileReader(file.path) as reader:
+            check_sound(reader, file.shown_name, advance)
+    except CancelledError:
+        raise
+    except CorruptionError as e:
+        return Unsound(file, what=str(e).removeprefix(f"{file.shown_name}: "))
+    except (BkctlError, MemoryError) as e:
+        return Unsound(file, error=what_failed(e) if isinstance(e, MemoryError) else str(e))
+    return None

@@ -12,7 +12,7 @@ Processes read and write slices of about a region; what they have written is loa
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import count, pairwise
 from pathlib import Path
@@ -23,11 +23,10 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.file import WRITE, Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.coverage import KeyRange
+from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.reading import ChainReader, open_chain
 from bkctl.restore.chosen_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.cluster import ClusterRequest, loader_for
-from bkctl.restore.known_sizes import KnownSizes, TableSize
 from bkctl.restore.movers import Movers
 from bkctl.restore.new_tables import NewTables
 from bkctl.restore.plan import RestorePlan, make_restore_plan
@@ -38,7 +37,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.ident import API_V1, API_V2
 from bkctl.tidb.collations import new_collations
-from bkctl.tidb.keys import table_prefix
+from bkctl.tidb.keys import TablePart, part_of, table_prefix
 from bkctl.tidb.likeness import differences, losses
 from bkctl.tidb.model import Table, read_model
 from bkctl.tidb.moved_table import MovedPart, moved_parts
@@ -395,3 +394,41 @@ def _check_has_tables(reader: ChainReader) -> None:
     _, meta = reader.newest
     if meta.is_raw_kv or meta.api_version == API_V2:
         raise UsageError("the backup has no tables that --tidb knows: it is raw, or of API V2")
+
+
+class TableSize(Struct, frozen=True):
+    """Rows, and the bytes of all keys and values, those of indexes too."""
+
+    rows: int
+    size: int
+
+
+class KnownSizes:
+    """Sums up the files of a plan, table by table, where each is of one part of one table."""
+
+    def __init__(self, plan: RestorePlan) -> None:
+        self._parts: dict[int, list[tuple[TablePart, int, int]]] = {}
+        others: list[KeyRange] = []
+        for planned in plan.files:
+            file = planned.file
+            part = part_of(file.start_key)
+            if part is None or not file.end_key.startswith(part.prefix):
+                others.append(file.keys)
+            else:
+                found = (part, file.total_kvs, file.total_bytes)
+                self._parts.setdefault(part.table_id, []).append(found)
+        # What a later backup has of a table may be in place of an older one's.
+        self._is_known = len(plan.chain) == 1
+        self._others = KeySet.of(others)
+
+    def of(self, physical_ids: Iterable[int]) -> TableSize | None:
+        """The size of a table, by the ids of its keys; None where it is not known."""
+        rows = size = 0
+        for table_id in physical_ids:
+            keys = KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
+            if not self._is_known or self._others.within(keys):
+                return None
+            for part, kvs, nbytes in self._parts.get(table_id, ()):
+                rows += kvs if part.index_id is None else 0
+                size += nbytes
+        return TableSize(rows, size)

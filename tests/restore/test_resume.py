@@ -21,7 +21,7 @@ from bkctl.restore import restore as restore_module
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.limit import TokenBucket
-from bkctl.storage.local_file import LocalReader
+from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
 from tests.backup.helpers import files_of
 from tests.lives.inline import inline

@@ -1,7 +1,7 @@
 import pytest
 
 from bkctl.tidb.model import Bits
-from bkctl.ui.cells import row_document, row_in_line, row_lines
+from bkctl.ui.answers import row_document, row_in_line, row_lines
 from bkctl.ui.output import UNLIMITED_WIDTH, Page
 
 

@@ -10,11 +10,12 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.backup.backup import scope_of
+from bkctl.backup.balance import Sizes
 from bkctl.backup.completeness import with_states
 from bkctl.backup.execute import run_plan
 from bkctl.backup.executor import Executor
 from bkctl.backup.follow import Base
-from bkctl.backup.job import Claimed, Job, RunContext
+from bkctl.backup.job import Claimed, Job, RunContext, StoreReads
 from bkctl.backup.opening import Opened, open_request
 from bkctl.backup.peek import peek_schemas
 from bkctl.backup.planning import may_have_schemas_in, plan_reads
@@ -22,21 +23,31 @@ from bkctl.backup.replan import plan_and_check, wanted_by
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.run import RunResult
 from bkctl.backup.salvage import take_losses
-from bkctl.errors import RangesFailedError, SourceError
+from bkctl.backup.scope import Scope
+from bkctl.backup.stored_safe_point import stored_safe_point
+from bkctl.cluster.stores import Stores
+from bkctl.codec.tso import format_ts, is_ahead
+from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
+from bkctl.mvcc.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.coverage import KeySet, UncoveredKeys
-from bkctl.restore.export.estimates import Estimates
 from bkctl.restore.export.place import check_apart_from_stores
 from bkctl.restore.export.placement import POLICIES, policies_of
 from bkctl.restore.export.request import ExportRequest
 from bkctl.restore.export.schemas import Schemas, read_schemas
 from bkctl.restore.export.source import Specify, tables_to_export
-from bkctl.restore.export.store_checks import check_clock, check_has_versions, check_mode
 from bkctl.storage.base import Storage
+from bkctl.store.database import Database
+from bkctl.store.ident import API_V2
+from bkctl.store.open_view import open_database
+from bkctl.store.tables import Tables
 from bkctl.tidb.keys import table_of
 from bkctl.tidb.schemas import SchemaReader
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
+_RAW_KEYS = DATA_PREFIX + b"r"
+_BEHIND_RAW_KEYS = DATA_PREFIX + b"s"
+_LARGE, _SMALL = 64 << 20, 256 << 10
 
 
 class StoreContents:
@@ -172,3 +183,118 @@ def store_contents(
         contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
         with contextlib.closing(contents):
             yield contents
+
+
+def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
+    """Say what else there is than was asked for: transactions, or raw pairs.
+
+    Raises UsageError where there is only that.
+    """
+    files = [file for source in stores.sources for file in source.live_files()]
+    has_transactions = any(
+        file.family == "write" and file.largest_key >= DATA_PREFIX for file in files
+    )
+    # API V1 has values of transactions in the same place as raw pairs.
+    start, end = DATA_PREFIX, b""
+    if scope.api_version == API_V2:
+        start, end = _RAW_KEYS, _BEHIND_RAW_KEYS
+    has_values = any(
+        file.family == "default"
+        and file.largest_key >= start
+        and (not end or file.smallest_key < end)
+        for file in files
+    )
+    if scope.is_raw:
+        if has_transactions and scope.api_version != API_V2:
+            yield (
+                f"{stores.path}: has transactions; their long values look like raw pairs, so leave "
+                "--raw out if all of it is theirs"
+            )
+        return
+    if not has_transactions and has_values:
+        raise UsageError(f"{stores.path}: has no transactions, but raw pairs; add --raw")
+    if has_values and scope.api_version == API_V2:
+        yield f"{stores.path}: may have raw pairs, too; --raw exports them"
+
+
+def check_has_versions(stores: Stores, scope: Scope) -> None:
+    """Raise UsageError where versions as of then may be collected, by what TiDB has written."""
+    if scope.has_plain_keys or not may_have_schemas_in(stores):
+        return
+    point = stored_safe_point(stores)
+    if point is not None and point > scope.end_ts:
+        raise UsageError(
+            f"{stores.path}: garbage collection came as far as {format_ts(point)}: rows as of "
+            f"{format_ts(scope.end_ts)} may be gone; give a later --at, or export a backup of then"
+        )
+
+
+def check_clock(stores: Stores, end_ts: int, newest_ts: int) -> None:
+    """Raise where stores that do not run have commits of the time after now.
+
+    Then this machine's clock is wrong, and what came last was left out.
+    """
+    if newest_ts in (0, MAX_TS) or newest_ts <= end_ts:
+        return
+    is_dead = not any(source.is_live for source in stores.sources)
+    if is_dead and is_ahead(newest_ts, time.time()):
+        shown = format_ts(newest_ts)
+        raise BkctlError(
+            f"{stores.path}: has commits of {shown}, which lies ahead of this machine's clock, and "
+            f"they were left out; export it to another --to with --at {newest_ts}"
+        )
+
+
+class Estimates:
+    """Sizes of the ranges of one store; nothing is opened before the first is asked for.
+
+    Of a large range, the files that lie in it tell. A small one may share its files with others:
+    then their indexes tell which blocks it has, and if those are few, its records are read.
+    """
+
+    def __init__(self, reads: StoreReads) -> None:
+        self._reads = reads
+        self._begun = Sizes(reads.files, reads.blobs)
+        self._tables: Tables | None = None
+        self._database: Database | None = None
+
+    def of(self, brange: BackupRange) -> int:
+        """About how many bytes a range has; raises what reading the store does."""
+        begun = self._begun.of(brange)
+        if begun >= _LARGE or self._reads.view.place:
+            return begun
+        lower, upper = brange.data_start_key, brange.data_end_key
+        found = sum(self._within(family, lower, upper) for family in ("write", "default"))
+        return self._counted(lower, upper) if found < _SMALL else found
+
+    def close(self) -> None:
+        """Close what was opened."""
+        for each in (self._tables, self._database):
+            if each is not None:
+                each.close()
+        self._tables = self._database = None
+
+    def _within(self, family: str, lower: bytes, upper: bytes) -> int:
+        """The bytes of all blocks that can have keys of a range."""
+        if self._tables is None:
+            self._tables = Tables(self._reads.view.db_dir)
+        found = 0
+        for run in self._tables.runs(family, lower, upper):
+            for file in run.files:
+                if lower <= file.smallest_key and file.largest_key < upper:
+                    found += file.size
+                else:
+                    table = self._tables.open(file)
+                    found += table.stored_bytes(*table.blocks(lower, upper)) if len(table) else 0
+        return found
+
+    def _counted(self, lower: bytes, upper: bytes) -> int:
+        """The bytes of a range's records."""
+        if self._database is None:
+            self._database = open_database(self._reads.view.db_dir, self._reads.view.source)
+        found = 0
+        for family in ("write", "default"):
+            scan = self._database.scan_columns(family, lower, upper)
+            while (read := scan.take()) is not None:
+                found += sum(int(each.lengths.sum()) for each in read)
+        return found

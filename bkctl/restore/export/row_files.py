@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from bkctl.backup.saver import PendingFile, Saver
-from bkctl.codec.strings import ByteStrings
+from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.entries import EntryBatch, Segment
@@ -27,12 +27,11 @@ from bkctl.restore.export.columns import Rows
 from bkctl.restore.export.files import ENDINGS, Output, ParquetFile, RowsFile, TextFile
 from bkctl.restore.export.names import file_name
 from bkctl.restore.export.pairs import Pairs, raw_pairs
-from bkctl.restore.export.schema_keys import are_schemas
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.restore.export.text_files import CsvRows, SqlRows
 from bkctl.restore.export.time_zone import zone_of
 from bkctl.sst.writer import FinishedSst
-from bkctl.tidb.keys import RECORD_SIZE, TablePart
+from bkctl.tidb.keys import META, RECORD_SIZE, TablePart
 from bkctl.tidb.rows import DamagedRowError
 from bkctl.tidb.table_rows import TableRows, data_columns
 
@@ -47,6 +46,7 @@ DAMAGED = "damaged-rows"
 _BATCH_BYTES = 16 << 20
 _SHOWN_NUMBER = 8
 _FEW_DAMAGED = 4
+_MARK, _LEAST_MARK = 9, 0xF7
 
 
 class TooNarrowColumnError(BkctlError):
@@ -294,3 +294,16 @@ def _row_name(table: ExportedTable, raw_key: bytes) -> str:
 
 def _is_of(raw_key: bytes, table_id: int) -> bool:
     return raw_key.startswith(TablePart(table_id).prefix)
+
+
+def are_schemas(raw_keys: ByteStrings) -> Mask:
+    """Which of the raw user keys are TiDB's schemas, and not metrics/1 or the like.
+
+    Those are m, a name in groups of eight, each with its mark (F7 to FF), the kind, perhaps a
+    field.
+    """
+    found = np.zeros(len(raw_keys), np.bool_)
+    long = np.flatnonzero(raw_keys.lengths > _MARK)
+    heads = gather(raw_keys.data, raw_keys.starts[long], _MARK + 1)
+    found[long] = (heads[:, 0] == META[0]) & (heads[:, _MARK] >= _LEAST_MARK)
+    return found

@@ -28,7 +28,7 @@ _OF_NO_TABLE = KeySet.of(
         KeyRange(b"u", b""),
     ]
 )
-"""The keys of others, and those of schemas (`bkctl.restore.export.schema_keys`) but for the history
+"""The keys of others, and those of schemas (`bkctl.restore.export.row_files`) but for the history
 of DDL jobs, which may be large."""
 
 
