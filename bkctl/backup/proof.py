@@ -19,16 +19,19 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError
+from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
 from bkctl.sst.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.lineage import FAMILY, Newest
 from bkctl.store.manifest import outline
 from bkctl.store.source import Source
+from bkctl.store.tables import KIND_BITS
 
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base
@@ -167,20 +170,12 @@ def _find(columns: Columns, sequence: int) -> Newest | None:
 
 
 def _sequences_of(columns: Columns) -> U64:
-    import numpy as np
-
-    from bkctl.store.tables import KIND_BITS
-
     sequences: U64 = columns.trailers >> np.uint64(KIND_BITS)
     return sequences
 
 
 def _late(columns: Columns, newest: int, start_ts: int) -> Iterator[Span]:
     """Those of records that were written after `newest`, and are no versions of a time since."""
-    import numpy as np
-
-    from bkctl.mvcc.batch import timestamps_of
-
     value = 1
     sequences = _sequences_of(columns)
     # Files that were taken in where nothing was may have the number 0.

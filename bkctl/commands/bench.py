@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -179,8 +181,6 @@ def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw
 
 
 def _watcher(mode: str) -> SilentWatcher:
-    import sys
-
     from bkctl.commands.benchmark.progress import make_watcher
 
     return make_watcher(mode, sys.stderr, options.notify)
@@ -213,8 +213,6 @@ def _check_page(page: Path) -> None:
 
 
 def _load(path: Path) -> Findings:
-    import json
-
     from bkctl.commands.benchmark.results import parse_findings
 
     text = _read(path)
@@ -234,8 +232,6 @@ def _show(
     *,
     as_json: bool,
 ) -> None:
-    import json
-
     from bkctl.commands.benchmark.chart import draw
     from bkctl.commands.benchmark.table import print_findings, put_into
     from bkctl.ui.output import Page, print_json

@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from bkctl.codec.tso import parse_timestamp
 from bkctl.commands import options
 from bkctl.errors import UsageError
 
@@ -70,7 +71,6 @@ def stores_to_read(
     """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.codec.tso import parse_timestamp
     from bkctl.commands.window_options import check_clock
     from bkctl.restore.export.place import folder_of
     from bkctl.restore.export.request import PIECE_SIZE

@@ -16,7 +16,7 @@ from bkctl.commands.repository_options import Backups
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_window
 from bkctl.tidb.keys import table_of
-from bkctl.ui import log, redaction
+from bkctl.ui import log, naming, redaction
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -150,7 +150,6 @@ def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
     Says of each table once why its rows are not shown.
     """
     from bkctl.repository.table_rows import RowReader
-    from bkctl.ui import naming
     from bkctl.ui.keys import describe_key
 
     naming.use(reader.found_tables.names)

@@ -7,6 +7,7 @@ import time
 from bkctl.commands import page_options
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
+from bkctl.ui.output import Page, print_json
 
 HELP = """\
 Shown are state, age, window of time, which command of br reads it (br restore txn, raw or full;
@@ -33,7 +34,6 @@ def list_(*, backups: Backups, html: page_options.Html = None, output: Output) -
     """List backups."""
     from bkctl.repository.catalog import read_catalog
     from bkctl.ui import catalogs
-    from bkctl.ui.output import Page, print_json
 
     page_options.check_page(html)
     with backups.open() as storage:

@@ -8,6 +8,8 @@ from typing import Annotated
 
 from bkctl.commands.options import option
 from bkctl.errors import StorageError, UsageError
+from bkctl.process.files.access import users_own_files
+from bkctl.process.shortage import reason_of
 
 Html = Annotated[
     Path | None,
@@ -18,7 +20,6 @@ Html = Annotated[
 def check_page(path: Path | None) -> None:
     """Raise UsageError unless the page can be written, before much is read for it."""
     from bkctl.process.files.replacing import check_replaceable
-    from bkctl.process.shortage import reason_of
 
     if path is None:
         return
@@ -30,9 +31,7 @@ def check_page(path: Path | None) -> None:
 
 def write_page(path: Path, page: str) -> None:
     """Write a file that the user named in one step, readable for whom the user's files are."""
-    from bkctl.process.files.access import users_own_files
     from bkctl.process.files.replacing import replace_file
-    from bkctl.process.shortage import reason_of
 
     with users_own_files():
         umask = os.umask(0o077)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.codec.tso import format_ts
 from bkctl.commands.amounts import duration
 from bkctl.commands.backup_log import log_ending
 from bkctl.commands.grouping import Group
@@ -124,7 +125,6 @@ def _end(outcome: PartOutcome, signum: int, *, waited: bool) -> None:
 
 
 def _print_summary(outcome: PartOutcome) -> None:
-    from bkctl.codec.tso import format_ts
     from bkctl.ui.output import Page
     from bkctl.ui.summary import print_figures
 

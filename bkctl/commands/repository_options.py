@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.codec.duration import parse_duration
 from bkctl.commands.grouping import Group
 from bkctl.commands.options import option, required
 from bkctl.commands.storage_url import typed_storage
@@ -56,8 +57,6 @@ class Backups(Repository, frozen=True):
 
 
 def _parse_span(text: str) -> int:
-    from bkctl.codec.duration import parse_duration
-
     try:
         return parse_duration(text)
     except UsageError as e:

@@ -15,6 +15,8 @@ from bkctl.commands.options import option
 from bkctl.commands.restore_cluster import only_if_given, tell_restore
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
+from bkctl.process.files.small import read_small
+from bkctl.process.shortage import reason_of
 from bkctl.ui import log
 
 if TYPE_CHECKING:
@@ -71,9 +73,6 @@ class IntoTidb(Group, frozen=True):
 
     def password(self) -> str:
         """What the file or the variable says; UsageError for a file that cannot be read."""
-        from bkctl.process.files.small import read_small
-        from bkctl.process.shortage import reason_of
-
         file = self.tidb_password_file
         if file is None:
             return os.environ.get(PASSWORD, "")

@@ -16,7 +16,7 @@ from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
 from bkctl.tidb.keys import table_of
-from bkctl.ui import log
+from bkctl.ui import log, naming
 
 if TYPE_CHECKING:
     from bkctl.repository.archive.coverage import KeySet
@@ -124,7 +124,6 @@ def _print(found: _Found) -> None:
 
 def _written(raw_key: bytes) -> str:
     """A key as it can be given again: by its table's name, if that is known."""
-    from bkctl.ui import naming
     from bkctl.ui.keys import describe_key
 
     if naming.table_name(table_of(raw_key) or 0) is None:

@@ -10,6 +10,7 @@ import typer
 from bkctl.commands import page_options
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
+from bkctl.ui import naming
 
 HELP = """\
 NAME is a backup's, or latest for the newest complete one. Of its SST files only the end of one is
@@ -39,7 +40,6 @@ def show(
     """Show one backup."""
     from bkctl.repository.details import inspect_backup
     from bkctl.ui import backups as pages
-    from bkctl.ui import naming
     from bkctl.ui.output import Page, print_json
 
     page_options.check_page(html)

@@ -22,6 +22,7 @@ from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.ui import log
 from bkctl.ui.outcome import Failure
+from bkctl.ui.redaction import key_in_hex
 
 if TYPE_CHECKING:
     from bkctl import security
@@ -301,7 +302,6 @@ def _print(page: Page, found: Verification) -> None:
 def _print_differences(page: Page, found: Verification) -> None:
     from bkctl.ui.human import format_count
     from bkctl.ui.keys import describe_key
-    from bkctl.ui.redaction import key_in_hex
 
     differences = found.differences
     if differences is None:

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.repository.reading import Answer, ChainReader
 from bkctl.tidb.keys import MAX_TABLE_ID, RECORD_SIZE, row_of, table_of
+from bkctl.tidb.model import read_model
 
 if TYPE_CHECKING:
     from bkctl.tidb.model import Table
@@ -82,8 +84,6 @@ class RowReader:
         return self._tables[table_id]
 
     def _find(self, table_id: int) -> _Known:
-        from bkctl.tidb.model import read_model
-
         table = self._reader.table(table_id)
         if table is not None:
             name = table.physical_names[table_id]
@@ -122,7 +122,6 @@ def _of(answer: Answer) -> _Of:
 
 def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterator[Entry]:
     """Rows of one table, which are read side by side; if that fails, each by itself."""
-    from bkctl.codec.strings import ByteStrings
     from bkctl.tidb.rows import DamagedRowError
     from bkctl.tidb.table_rows import shown_rows
 

@@ -196,9 +196,6 @@ def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], boo
 
 
 def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:
-    from bkctl.sst.soundness import check_sound
-    from bkctl.sst.source import FileReader
-
     heartbeat.note(file.shown_name)
     try:
         with FileReader(file.path) as reader:

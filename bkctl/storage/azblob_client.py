@@ -23,6 +23,7 @@ from urllib.parse import urlsplit
 
 from azure.core.credentials import AzureNamedKeyCredential, AzureSasCredential, TokenCredential
 from azure.core.pipeline.transport import RequestsTransport
+from azure.identity import DefaultAzureCredential
 from azure.storage.blob import ContainerClient
 
 from bkctl.errors import UsageError
@@ -120,8 +121,6 @@ def _credential(
             "credentials are sent to an https:// endpoint only; set the option account-key or "
             "sas-token, AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN"
         )
-    from azure.identity import DefaultAzureCredential
-
     return DefaultAzureCredential(connection_verify=ca_option(spec))
 
 

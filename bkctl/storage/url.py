@@ -16,6 +16,7 @@ import importlib
 import os
 import re
 from collections.abc import Callable
+from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
@@ -259,8 +260,6 @@ def _options(
         if name not in _OPTIONS[scheme]:
             if any(name in known for known in _OPTIONS.values()):
                 raise _refusal(url, f"has the option {name}, which is none of {scheme}://")
-            from difflib import get_close_matches
-
             if near := get_close_matches(name, _OPTIONS[scheme], 1, _NEAR):
                 raise _refusal(url, f"has an unknown option; did you mean {near[0]}?")
             # What does not look like a name may be the rest of a secret.

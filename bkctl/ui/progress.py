@@ -15,6 +15,7 @@ from typing import TextIO
 from bkctl.errors import UsageError
 from bkctl.process.events import JobRange, Listener, Listeners, SilentListener
 from bkctl.ui import log, quiet
+from bkctl.ui.json_progress import JsonListener
 from bkctl.ui.lines import OnlyRecorded, QuietStream, failure_line
 from bkctl.ui.periodic import PeriodicListener
 
@@ -38,8 +39,6 @@ def make_listener(
     if quiet.is_on():
         mode = "none"
     if log.is_json():
-        from bkctl.ui.json_progress import JsonListener
-
         if mode == "rich":
             raise UsageError("--progress rich cannot go with --log-format json; leave one out")
         return JsonListener(clock, says_progress=mode != "none")

@@ -26,6 +26,7 @@ from bkctl.sst.source import FileReader
 from bkctl.store.blob_logs import mark_blob_indexes
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.rocksdb_options import rocksdb_options
+from bkctl.store.tables import Tables, UnreadableError
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20
@@ -78,7 +79,6 @@ class RocksKv:
             return
         # RocksDB's iterators end at blob indexes: all is to be in SST files, which we read.
         from bkctl.store.merge import SEEK_CHUNK, MergedScan
-        from bkctl.store.tables import Tables, UnreadableError
 
         self._write()
         tables = Tables(self._db_dir)

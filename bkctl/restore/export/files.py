@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
+import zstandard
 
 from bkctl.errors import StorageError
 from bkctl.process.files.access import FILE_MODE
@@ -224,8 +226,6 @@ class _Zipped:
     """Compresses what is written into an output, which stays open."""
 
     def __init__(self, output: Output) -> None:
-        import zlib
-
         self._output, self._stream = output, zlib.compressobj(6, wbits=31)
 
     def write(self, data: Any) -> int:
@@ -240,7 +240,5 @@ def _compressor(compression: str, output: Output) -> _Sink:
         return output
     if compression == "gzip":
         return _Zipped(output)
-    import zstandard
-
     compressor: _Sink = zstandard.ZstdCompressor().stream_writer(output, closefd=False)
     return compressor

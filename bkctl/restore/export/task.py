@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from bkctl.restore.export.chain_view import ChainView
 from bkctl.restore.export.settings import ExportSettings
 
 if TYPE_CHECKING:
@@ -50,6 +51,4 @@ class ExportTask(ExportSettings, frozen=True):
         """See BackupTask."""
         if self.chain_storage is None:
             return super().open_view(view)
-        from bkctl.restore.export.chain_view import ChainView
-
         return ChainView(self.chain_storage, self.chain, self.chain_cipher)
