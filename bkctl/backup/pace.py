@@ -37,18 +37,15 @@ class PaceNotes(SilentListener):
         return Pace(self._step, tuple(self._read), tuple(self._slowest))
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """See Listener."""
         place = self._at_hand[worker] = backup_range.raw_start_key
         # One that is begun anew has brought some already.
         self._noted[place] = self._noted.get(place, (0, 0.0))[0], self._elapsed
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """See Listener."""
         if (place := self._at_hand.get(worker)) is not None:
             self._noted[place] = self._note(place, plain_bytes), self._elapsed
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        """See Listener."""
         place = done.backup_range.raw_start_key
         self._note(place, done.plain_bytes)
         self._noted.pop(place, None)
@@ -72,7 +69,6 @@ class PaceNotes(SilentListener):
         del self._slowest[_MOST_SLOW:]
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        """See Listener."""
         self._noted.pop(backup_range.raw_start_key, None)
 
     @property

@@ -92,7 +92,6 @@ class AskCluster(Struct, frozen=True):
     is_cancelled: Callable[[], bool]
 
     def __call__(self, locked: Sequence[RangeFailure]) -> list[RangeFailure | None]:
-        """See Ask."""
         try:
             with self._resolver() as resolver:
                 answers = [self._ask(resolver, failure) for failure in locked]

@@ -232,7 +232,6 @@ class JobRun:
             _ending.append(self)
 
     def fileno(self) -> int:
-        """See Rest."""
         return _saves.fileno()
 
     def tell(self) -> bool:

@@ -48,24 +48,19 @@ class LocalExecutor:
 
     @property
     def busy(self) -> bool:
-        """See Runner."""
         return self.pool.busy
 
     @property
     def free(self) -> int:
-        """See Runner."""
         return self.pool.free
 
     def submit(self, job: Any) -> None:
-        """See Runner."""
         self.pool.submit(job)
 
     def cancel(self) -> None:
-        """See Runner."""
         self.pool.cancel()
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """See Runner."""
         return self.pool.wait(timeout)
 
     def open_stores(
@@ -76,7 +71,6 @@ class LocalExecutor:
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
-        """See Executor."""
         stores = open_stores(
             options,
             is_cancelled,
@@ -96,19 +90,15 @@ class LocalExecutor:
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
-        """See Executor."""
         return find_changes_here(source, ranges, start_ts, end_ts)
 
     def jobs_in(self, view: int) -> int:
-        """See Executor."""
         return self._jobs
 
     def room_in(self, view: int) -> int:
-        """See Executor."""
         return self.pool.free
 
     def staff(self, parts: int) -> int:
-        """See Executor."""
         jobs = max(1, min(self._jobs, parts))
         self.pool.adjust_with(jobs)
         return jobs
@@ -128,7 +118,6 @@ class LocalExecutor:
         return replace(task, routes=keeper.add_file(ROUTES, encode_routes(routes)))
 
     def dismiss(self) -> None:
-        """See Executor."""
         self.pool.dismiss()
 
 

@@ -115,12 +115,10 @@ class Stores:
         }
 
     def rest(self) -> None:
-        """See Source.rest."""
         for source in self.sources:
             source.rest()
 
     def require(self, *families: str) -> None:
-        """See Source.require."""
         for source in self.sources:
             source.require(*families)
 

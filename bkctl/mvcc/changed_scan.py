@@ -128,7 +128,6 @@ class ChangedRawScanner:
 
     @property
     def newest_ts(self) -> int:
-        """See RawScanner."""
         return self._shown.newest_ts
 
     def scan_batch(self) -> tuple[ByteStrings, ByteStrings] | None:

@@ -59,12 +59,10 @@ class DecidedLocks:
         self._known = {(each.primary, each.start_ts): each for each in decided}
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
-        """See Decider."""
         found = self._known.get((lock.primary, lock.start_ts))
         return None if found is None else replace(found, key=raw_key)
 
     def why_undecided(self, lock: Lock) -> str:
-        """See Decider."""
         return "no store that is read holds the end of its transaction"
 
 
@@ -140,7 +138,6 @@ class WithDecided:
         self._records = heapq.merge(stored(), decided, key=itemgetter(0))
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """See ColumnScan.take."""
         records = list(islice(self._records, _TAKEN))
         if not records:
             return None

@@ -155,7 +155,6 @@ class _ChainTables(Tables):
         self._files = {family: files}
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[Run]:
-        """See Tables."""
         runs = super().runs(family, lower, upper)
         return [run for run in runs if run.files[0].level - 1 in self.levels]
 
@@ -172,7 +171,6 @@ class _StoredFiles(ViewFiles):
         }
 
     def open(self, name: str) -> FileReader:
-        """See ViewFiles."""
         backup_dir, file = self._by_name[name]
         return _StoredFile(backup_dir.open_file(file.name), file, self._cipher)
 
@@ -188,15 +186,12 @@ class _StoredFile(FileReader):
 
     @property
     def size(self) -> int:
-        """See FileReader."""
         return self._reader.size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """See FileReader."""
         return self._reader.read_at(offset, length)
 
     def close(self) -> None:
-        """See FileReader."""
         self._stored.close()
 
 

@@ -97,7 +97,6 @@ class _Sums:
         )
 
     def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
-        """See Sink."""
         self.files += 1
         self.total_kvs += file.total_kvs
         self.total_bytes += file.total_bytes
@@ -112,11 +111,9 @@ class _Sums:
         """See Sink."""
 
     def add_schema(self, entry: SchemaEntry) -> None:
-        """See Sink."""
         self.has_bare_database |= not entry.has_table
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
-        """See Sink."""
         self.raw_ranges += 1
         self.families.add(raw_range.cf)
         if len(self.families) > _MAX_FAMILIES:

@@ -181,7 +181,6 @@ class _Heart(threading.Thread):
         self._stopped = threading.Event()
 
     def run(self) -> None:
-        """See Thread."""
         while not self._stopped.wait(self._lock.timing.heartbeat):
             # What fails now may succeed the next time; `check` has the last word.
             with suppress(StorageError):

@@ -102,7 +102,6 @@ class Workshop(Inspection):
     """An inspection, and a process that makes the store."""
 
     def __init__(self, jobs: int) -> None:
-        """See Inspection."""
         self._builder = StoreBuilder()
         super().__init__(jobs)
 

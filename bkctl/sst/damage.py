@@ -84,5 +84,4 @@ class FirstDamage(DamageList):
     """Raises the first damage as a CorruptionError, which tells its place."""
 
     def add(self, offset: int, what: str) -> None:
-        """See DamageList."""
         raise CorruptionError(str(Damage(self._file, offset, what))) from None

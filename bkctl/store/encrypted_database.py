@@ -52,7 +52,6 @@ class EncryptedDatabase(Database):
             )
 
     def close(self) -> None:
-        """See Database."""
         for scan in self._scans:
             scan.close()
         self._own_tables.close()
@@ -61,11 +60,9 @@ class EncryptedDatabase(Database):
 
     @property
     def last_sequence(self) -> int:
-        """See Database."""
         return self._last_sequence
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """See Database."""
         try:
             merged = MergedScan(self.tables(family), family, key, key + b"\0", SEEK_CHUNK)
             found = merged.take()
@@ -88,13 +85,11 @@ class EncryptedDatabase(Database):
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        """See Database."""
         return _ColumnRecords(self.scan_columns(family, lower, upper))
 
     def scan_columns(
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
-        """See Database."""
         hidden = self._hidden_in(family)
         return ColumnScan(family, lower, upper, self._ways(family, upper), suffixes, hidden)
 
@@ -117,7 +112,6 @@ class EncryptedDatabase(Database):
         return self._blobs
 
     def tables(self, family: str) -> Tables:
-        """See Database."""
         self.require(family)
         return self._own_tables
 
@@ -145,14 +139,12 @@ class _ColumnRecords:
         self._records: deque[tuple[bytes, bytes]] = deque()
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """See RecordScan."""
         while len(self._records) < count and (read := self._columns.take()) is not None:
             keys, values = read
             self._records.extend(zip(keys.tolist(), values.tolist(), strict=True))
         return [self._records.popleft() for _ in range(min(count, len(self._records)))]
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
-        """See RecordScan."""
         records: list[tuple[bytes, bytes]] = []
         while len(records) < count and plain_bytes > 0 and (step := self.take(1)):
             records += step
@@ -160,7 +152,6 @@ class _ColumnRecords:
         return records
 
     def seek(self, key: bytes) -> None:
-        """See RecordScan."""
         while self._records and self._records[0][0] < key:
             self._records.popleft()
         if not self._records:
@@ -201,11 +192,9 @@ class MemoryScan:
         self._scan: RecordScan | None = None
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """See RecordScan."""
         return self.take_bounded(count, 1 << 62)
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
-        """See RecordScan."""
         while True:
             if self._scan is None and not self._open_part():
                 return []
@@ -220,7 +209,6 @@ class MemoryScan:
             self.close()
 
     def seek(self, key: bytes) -> None:
-        """See RecordScan."""
         if self._scan is not None and key < self._next:
             self._scan.seek(key)
         else:

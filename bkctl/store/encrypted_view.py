@@ -68,7 +68,6 @@ class EncryptedView(PinnedView):
         super().__init__(layout, work_dir, point_in_time=point_in_time, salvages=salvages)
 
     def close(self) -> None:
-        """See PinnedView."""
         super().close()
         for file in self._in_memory.values():
             file.close()

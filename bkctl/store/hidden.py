@@ -74,21 +74,18 @@ class ShownRecords:
         self._scan, self._hidden = scan, hidden
 
     def take(self, count: int) -> list[_Record]:
-        """See RecordScan."""
         while records := self._scan.take(count):
             if shown := self._shown(records):
                 return shown
         return []
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[_Record]:
-        """See RecordScan."""
         while records := self._scan.take_bounded(count, plain_bytes):
             if shown := self._shown(records):
                 return shown
         return []
 
     def seek(self, key: bytes) -> None:
-        """See RecordScan."""
         self._scan.seek(key)
 
     def _shown(self, records: list[_Record]) -> list[_Record]:

@@ -84,7 +84,6 @@ class _LayeredDatabase(Database):
         super().__init__(store.db_dir, store.db_dir, _levels(store.layers))
 
     def error(self, error: Exception) -> BkctlError:
-        """See Database."""
         told = super().error(error)
         if not isinstance(told, CorruptionError):
             return told

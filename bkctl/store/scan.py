@@ -49,9 +49,7 @@ class RecordScan(Protocol):
 class Takes(Protocol):
     """What gives records in key order, until there are none."""
 
-    def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """See RecordScan."""
-        ...
+    def take(self, count: int) -> list[tuple[bytes, bytes]]: ...
 
 
 class Records(Protocol):

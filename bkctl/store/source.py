@@ -222,7 +222,6 @@ class Source:
         return last_write(self.path)
 
     def moves_since(self, then: Lineage) -> list[Span] | None:
-        """See Lineage."""
         return self.lineage.moves_since(then, self._view.edits)
 
     def live_files(self) -> tuple[LiveFile, ...]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft import blocks
+from bkctl.cluster.raft import engine
 from bkctl.cluster.raft.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft.log import StoreKey
 from bkctl.cluster.raft.log_file import PlainFile
@@ -173,7 +173,7 @@ def test_a_damaged_state_is_told(tmp_path: Path) -> None:
 
 
 def test_few_blocks_are_kept_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocks, "_CACHE_BYTES", 3000)
+    monkeypatch.setattr(engine, "_CACHE_BYTES", 3000)
     make_log(tmp_path)
     reads: list[int] = []
 

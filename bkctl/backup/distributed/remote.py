@@ -166,11 +166,9 @@ class RemoteSource:
         return self.agent.ask(Store.without, tuple(files))
 
     def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
-        """See `bkctl.backup.changes.find_changes`."""
         return self.agent.ask(Store.find_changes, tuple(ranges), start_ts, end_ts)
 
     def blocking_locks(self, spans: Sequence[tuple[bytes, bytes]], end_ts: int) -> Pairs:
-        """See Store."""
         return self.agent.ask(Store.blocking_locks, spans, end_ts)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:

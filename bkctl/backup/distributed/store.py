@@ -75,7 +75,6 @@ class Store:
         return self._replayer.read()
 
     def apply(self, decided: Mapping[int, int]) -> tuple[ReplicaStatus, ...]:
-        """See Candidate."""
         assert self._replayer is not None
         return self._replayer.apply(decided)
 
@@ -105,19 +104,15 @@ class Store:
         )
 
     def region_records(self) -> list[tuple[bytes, bytes]]:
-        """See OpenStore."""
         return list(self._source.region_records())
 
     def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
-        """See OpenStore."""
         return list(self._source.records(family, lower, upper))
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """See OpenStore."""
         return self._source.without(files)
 
     def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
-        """See `bkctl.backup.changes.find_changes`."""
         return changes.find_changes(self._source, ranges, start_ts, end_ts)
 
     def blocking_locks(

@@ -215,7 +215,6 @@ class _OwnRecords:
         return found
 
     def others_signature(self) -> object:
-        """See Records."""
         return self.folder.signature(self.store_id)
 
     def record(self, state: State) -> None:

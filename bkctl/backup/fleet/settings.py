@@ -50,11 +50,9 @@ class Settings(Struct, frozen=True):
 
     @property
     def kind(self) -> str:
-        """See BackupRequest."""
         return "incr" if self.start_ts else "raw" if self.mode == "raw" else "full"
 
     def has_plain_keys(self, api_version: int) -> bool:
-        """See BackupRequest."""
         return has_plain_keys(self.mode == "raw", api_version)
 
 

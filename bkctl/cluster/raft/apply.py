@@ -126,7 +126,6 @@ class Applier:
             yield progress
 
     def _through(self, progress: Progress) -> int | None:
-        """See `bkctl.cluster.raft.unapplied`."""
         if not progress.above or progress.log_position is None:
             return None
         replica = progress.replica

@@ -51,15 +51,12 @@ class EncryptedKv:
         self._database = self._open()
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
-        """See KvStore."""
         self._write(family, key, value)
 
     def delete(self, family: str, key: bytes) -> None:
-        """See KvStore."""
         self._write(family, key, None)
 
     def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
-        """See KvStore."""
         for key, _ in self.records(family, start_key, end_key):
             self.delete(family, key)
 
@@ -88,7 +85,6 @@ class EncryptedKv:
         yield from _overlaid(self._below(family, start_key, end_key), over)
 
     def finish(self) -> None:
-        """See KvStore."""
         self._write_piece()
         self._database.close()
         added = {

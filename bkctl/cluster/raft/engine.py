@@ -53,18 +53,15 @@ class RaftEngineLog(RaftLog):
         self._tables, self._blocks = tables, blocks
 
     def region_ids(self) -> list[int]:
-        """See RaftLog."""
         return sorted(region_id for region_id in self._tables if region_id != _STORE)
 
     def raft_local_state(self, region_id: int) -> raft_serverpb_pb2.RaftLocalState | None:
-        """See RaftLog."""
         table = self._tables.get(region_id)
         if table is None or table.raft_state is None:
             return None
         return parse_state(table.raft_state, region_id, self.path)
 
     def store_value(self, key: StoreKey) -> bytes | None:
-        """See RaftLog."""
         table = self._tables.get(_STORE)
         return None if table is None else table.get(key.value[0])
 

@@ -85,7 +85,6 @@ class PlainFile:
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """See FileReader."""
         data = os.pread(self._descriptor, size, offset)
         if len(data) in (0, size):
             return data
@@ -97,11 +96,9 @@ class PlainFile:
         return b"".join(parts)
 
     def fileno(self) -> int:
-        """See FileReader."""
         return self._descriptor
 
     def close(self) -> None:
-        """See FileReader."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -65,7 +65,6 @@ class RaftReplayer(Replayer):
             self._helper.start()
 
     def pinned(self, view: PinnedView) -> None:
-        """See Replayer."""
         if self.place is not None:
             from bkctl.cluster.raft.applying import PinLog
 
@@ -73,11 +72,9 @@ class RaftReplayer(Replayer):
             self._ask(PinLog(self.place, view.folder, view.is_live, point_in_time, self._at_rest))
 
     def has_work(self, view: PinnedView) -> bool:
-        """See Replayer."""
         return view.has_wal or self.place is not None
 
     def replay(self, folder: Path, source: Path) -> None:
-        """See Replayer."""
         if self.place is None:
             flush_logs(folder, source, self._is_cancelled)
             return
@@ -112,7 +109,6 @@ class RaftReplayer(Replayer):
         self._helper.close()
 
     def close(self) -> None:
-        """See Replayer."""
         self._helper.close()
 
     def _read(self, *, tells: bool) -> list[Any]:

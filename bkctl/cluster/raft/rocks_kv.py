@@ -58,12 +58,10 @@ class RocksKv:
         self._batch = WriteBatch(raw_mode=True)
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
-        """See KvStore."""
         self._batch.put(key, value, self._handle(family))
         self._write_if_full()
 
     def delete(self, family: str, key: bytes) -> None:
-        """See KvStore."""
         self._batch.delete(key, self._handle(family))
         self._write_if_full()
 

@@ -44,7 +44,6 @@ class RocksRaftLog(RaftLog):
         self.path, self._database = path, database
 
     def region_ids(self) -> list[int]:
-        """See RaftLog."""
         found: list[int] = []
         scan = self._database.scan(_FAMILY, _PREFIX, _PREFIX_END, readahead=_NO_READAHEAD)
         while records := scan.take(1):
@@ -59,12 +58,10 @@ class RocksRaftLog(RaftLog):
         return found
 
     def raft_local_state(self, region_id: int) -> raft_serverpb_pb2.RaftLocalState | None:
-        """See RaftLog."""
         value = self._database.get(_FAMILY, _key(region_id) + _STATE)
         return None if value is None else parse_state(value, region_id, self.path)
 
     def store_value(self, key: StoreKey) -> bytes | None:
-        """See RaftLog."""
         return self._database.get(_FAMILY, key.value[1])
 
     def _stored(self, region_id: int) -> tuple[int, int] | None:

@@ -53,7 +53,6 @@ class MergeTask(BackupTask, frozen=True):
         """See BackupTask; that of a portion is said where its store is made."""
 
     def open_view(self, view: int) -> Database:
-        """See BackupTask."""
         if self.layered is None:
             raise ValueError("a merge has no store but that of a portion")
         return self.layered.open()

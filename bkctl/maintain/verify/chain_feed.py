@@ -72,7 +72,6 @@ class ChainFeed(BackupFeed):
             self._read.popleft()
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """See BackupFeed."""
         layers = [
             self._long_values_of(number, layer, user_key)
             for number, layer in enumerate(self._long_layers)

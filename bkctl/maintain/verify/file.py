@@ -88,7 +88,6 @@ class HashingReader(RandomReader):
         return self._reader.size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """See RandomReader."""
         data = self._reader.read_at(offset, length)
         if offset <= self._hashed < offset + len(data):
             self._hash.update(memoryview(data)[self._hashed - offset :])

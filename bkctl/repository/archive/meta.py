@@ -225,13 +225,11 @@ class _Contents:
         self._objects: dict[int, list[IndexObject]] = {}
 
     def is_new(self, name: str) -> bool:
-        """See Sink."""
         known = len(self._names)
         self._names.add(name)
         return len(self._names) > known
 
     def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
-        """See Sink."""
         if index == RAW_RANGE_INDEX:
             self._beside.add(file.name)
         is_empty = file.start_version == file.end_version
@@ -262,11 +260,9 @@ class _Contents:
             )
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
-        """See Sink."""
         self._raw_ranges.append(RawRange(raw_range.start_key, raw_range.end_key, raw_range.cf))
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        """See Sink."""
         found = IndexObject(entry.name, entry.sha256, entry.size)
         self._objects.setdefault(index, []).append(found)
 

@@ -111,7 +111,6 @@ class Snapshot:
                 yield version.key, version.value
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
-        """See Versions."""
         for file in self._writes.between(start, end):
             yield from self._versions_of(file, start, end, ahead=ahead)
 
@@ -159,7 +158,6 @@ class RawSnapshot:
         self._is_plain = has_plain_keys(True, api_version)
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
-        """See Versions."""
         first = DATA_PREFIX + (start if self._is_plain else encode(start))
         for file in self._files.between(start, end):
             with contextlib.ExitStack() as opened:

@@ -32,7 +32,6 @@ class ChainView(Database):
         self._opened: dict[str, ChainRecords] = {}
 
     def close(self) -> None:
-        """See Database."""
         for records in self._opened.values():
             records.close()
         self._opened.clear()
@@ -49,7 +48,6 @@ class ChainView(Database):
     def scan_columns(
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
-        """See Database."""
         if family not in self._opened:
             self._opened[family] = ChainRecords(self._storage, self._names, family, self._cipher)
         return ChainColumns(self._opened[family], lower, upper)
@@ -63,7 +61,6 @@ class ChainColumns(ColumnScan):
         self._rows: ChainScan = records.scan(_without_ts(lower), upper)
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """See ColumnScan."""
         try:
             return self._rows.take()
         except NotFoundError as e:
@@ -75,11 +72,9 @@ class ChainColumns(ColumnScan):
         return None if read is None else (read[0], StoredValues(read[1]))
 
     def resolve(self, keys: ByteStrings, stored: StoredValues) -> ByteStrings:
-        """See ColumnScan."""
         return stored.strings
 
     def seek(self, key: bytes) -> None:
-        """See ColumnScan."""
         self._rows = self._records.scan(_without_ts(key), self._end)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:

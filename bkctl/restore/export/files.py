@@ -132,22 +132,18 @@ class TextFile:
 
     @property
     def size(self) -> int:
-        """See RowsFile."""
         return self._output.size
 
     def write(self, rows: Rows) -> None:
-        """See RowsFile."""
         for piece in self._text.of(rows):
             self._write(piece)
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """See RowsFile."""
         if self._into is not self._output:
             self._into.close()
         return self._output.finish(sync=sync)
 
     def abandon(self) -> None:
-        """See RowsFile."""
         self._output.abandon()
 
     def _write(self, piece: memoryview | bytes) -> None:
@@ -184,7 +180,6 @@ class ParquetFile:
 
     @property
     def size(self) -> int:
-        """See RowsFile."""
         return self._output.size
 
     def write(self, rows: Rows) -> None:
@@ -199,13 +194,11 @@ class ParquetFile:
             self._write_group()
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """See RowsFile."""
         self._write_group()
         self._writer.close()
         return self._output.finish(sync=sync)
 
     def abandon(self) -> None:
-        """See RowsFile."""
         self._writer.is_open = False  # or it would write its end once it is forgotten
         self._output.abandon()
 

@@ -82,13 +82,11 @@ class ChainContents:
         self.ranges = [_range_of(each, self.has_plain_keys) for each in keys.ranges]
 
     def size_of(self, brange: BackupRange) -> int:
-        """See Contents."""
         return self._sizes.of(brange)
 
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """See Contents."""
         executor, name = context.executor, claimed.backup_dir.name
         left = list(left_of(self.ranges, claimed.spans(self.has_plain_keys)))
         ranges = balance(left, self._files, self._request.jobs, PIECE_SIZE)

@@ -115,7 +115,6 @@ class StoreContents:
         }
 
     def size_of(self, brange: BackupRange) -> int:
-        """See Contents."""
         return self._estimates[brange.view].of(brange)
 
     def close(self) -> None:

@@ -89,7 +89,6 @@ class Pairs:
         return len(self._texts[_KEY])
 
     def cells(self, column: Column) -> ColumnCells:
-        """See Rows."""
         is_null = np.zeros(len(self), np.bool_)
         if (texts := self._texts.get(column.id)) is not None:
             return ColumnCells(texts, is_null)

@@ -100,20 +100,17 @@ class RowFiles:
         self._write_rows(table, pairs)
 
     def finish(self) -> list[PendingFile]:
-        """See RangeOutput."""
         self._save()
         if self._damaged:
             self._save_damaged()
         return self._files
 
     def abandon(self) -> None:
-        """See RangeOutput."""
         if self._file is not None:
             self._file.abandon()
             self._file = None
 
     def discard(self) -> None:
-        """See RangeOutput."""
         self._saver.discard(self._files)
 
     def _write_entries(self, table: ExportedTable, entries: Segment, values: ByteStrings) -> None:

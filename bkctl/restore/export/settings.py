@@ -38,7 +38,6 @@ class ExportSettings(BackupTask, frozen=True):
 
     @property
     def sums_keys(self) -> bool:
-        """See BackupTask."""
         return False
 
     @property

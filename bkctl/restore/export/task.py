@@ -20,11 +20,9 @@ class ExportTask(ExportSettings, frozen=True):
 
     @property
     def reused_codec(self) -> str:
-        """See BackupTask."""
         return ""
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput:
-        """See BackupTask."""
         from bkctl.restore.export.row_files import RowFiles
 
         return RowFiles(self, number, brange, saver)
@@ -37,7 +35,6 @@ class ExportTask(ExportSettings, frozen=True):
         saver: Saver,
         advance: Callable[[int, int], None],
     ) -> list[PendingFile]:
-        """See BackupTask."""
         from bkctl.restore.export.row_files import export_raw
 
         return export_raw(self, number, brange, database, saver, advance)
@@ -48,7 +45,6 @@ class ExportTask(ExportSettings, frozen=True):
             super().note_at_hand(view)
 
     def open_view(self, view: int) -> Database:
-        """See BackupTask."""
         if self.chain_storage is None:
             return super().open_view(view)
         return ChainView(self.chain_storage, self.chain, self.chain_cipher)

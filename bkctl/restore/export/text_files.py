@@ -74,7 +74,6 @@ class CsvRows(TextRows):
 
     @property
     def head(self) -> bytes:
-        """See TextRows."""
         names = (each.name.text.encode() for each in self._columns)
         quoted_names = (
             b'"' + name.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"' for name in names
@@ -82,7 +81,6 @@ class CsvRows(TextRows):
         return b",".join(quoted_names) + b"\n"
 
     def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
-        """See TextRows."""
         pieces: list[pa.Array | bytes] = []
         for column in self._columns:
             texts = self._texts(column, rows.cells(column))
@@ -111,7 +109,6 @@ class SqlRows(TextRows):
 
     @property
     def head(self) -> bytes:
-        """See TextRows."""
         allowing = b"/*T![auto_rand] SET allow_auto_random_explicit_insert=1*/;\n"
         return (
             b"/*!40101 SET NAMES utf8mb4*/;\n"
@@ -121,7 +118,6 @@ class SqlRows(TextRows):
         )
 
     def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
-        """See TextRows."""
         pieces: list[pa.Array | bytes] = [b"("]
         for column in self._columns:
             cells = rows.cells(column)

@@ -39,5 +39,4 @@ class DecryptedFile(FileReader):
         self._key = key
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """See FileReader."""
         return self._key.crypt(super().read_at(offset, length), offset)
