@@ -21,7 +21,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
-from bkctl.commands.command_help import write_help
+from bkctl.commands.command_help import write_help, written_argument
 from bkctl.commands.config import value_origin, warn_of_variables
 from bkctl.commands.endings import UNWINDING, exit_code_of
 from bkctl.commands.grouping import flattened
@@ -66,7 +66,7 @@ COMMANDS = {
     "ranges": "Plan a backup and show its ranges, without reading data but TiDB's schemas.",
     "regions": "Print a store's own regions as PD's JSON, those of several stores, or check a "
     "region map.",
-    "restore": "Restore a backup, with all it builds on, into a RocksDB directory.",
+    "restore": "Restore a backup, with all it builds on, into a cluster or a directory.",
     "scan": "Read a range of keys out of a backup, with all it builds on, without restoring it.",
     "seal": "Seal the backup NAME: check its parts, and publish it.",
     "show": "Show one backup: window, ranges, figures by column family and region, files, report.",
@@ -158,6 +158,11 @@ class BkctlCommand(TyperCommand):
     def get_params(self, ctx: Any) -> list[Any]:
         """The command's options and arguments."""
         return list(map(understand, super().get_params(ctx)))
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """What follows the command's name in its usage: arguments as they write themselves."""
+        arguments = (each for each in self.params if each.param_type_name == "argument")
+        return ["[OPTIONS]", *map(written_argument, arguments)]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write what --help says."""

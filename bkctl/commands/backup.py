@@ -76,9 +76,10 @@ Of a TiDB cluster, a full backup is laid out by table, so that br restore full, 
 
 \b
 Example:
-  bkctl backup --db /var/lib/tikv --region-map store --storage local:///backups
-  bkctl backup --start-ts 440000000000500000 --end-ts 440000000001000000
+  bkctl backup --db /var/lib/tikv --storage local:///backups
   bkctl backup --incremental --full-every 7d --end-ts -5m
+  bkctl backup --db '/mnt/tikv*' --storage local:///srv/last
+  bkctl backup --start-ts 440000000000500000 --end-ts 440000000001000000
   bkctl backup --db /var/lib/tikv --region-map none --raw --storage /backups
   bkctl backup --part --end-ts 2026-11-24T01:00:00Z --name night-1 --wait 30m
   bkctl backup --executor dask://scheduler:8786 --cluster cluster.toml
@@ -122,7 +123,7 @@ class Locks(Group, frozen=True):
         bool | None,
         option(
             "--resolve-locks/--no-resolve-locks",
-            help="Let locks count as what their transactions came to, where this store knows it; "
+            help="Resolve locks by how their transactions ended, where this store knows it; "
             "with --pd the cluster ends those that their clients left. Default: of stores that no "
             "process uses, without --pd.",
         ),
@@ -146,7 +147,7 @@ class Naming(Group, frozen=True):
         bool,
         option(
             "--resume",
-            help="Take up an unfinished backup: of that --name, or --end-ts, or the last one "
+            help="Continue an unfinished backup: of that --name, or --end-ts, or the last one "
             "begun.",
         ),
     ] = False

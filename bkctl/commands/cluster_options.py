@@ -15,13 +15,13 @@ class Tls(Group, frozen=True):
 
     ca: Annotated[
         Path | None,
-        option("--ca", metavar="FILE", help="TLS to the cluster: whom to trust, in PEM."),
+        option("--ca", metavar="FILE", help="TLS to the cluster: the CA's certificate, in PEM."),
     ] = None
     cert: Annotated[
         Path | None, option("--cert", metavar="FILE", help="TLS: the certificate to show, in PEM.")
     ] = None
     key: Annotated[
-        Path | None, option("--key", metavar="FILE", help="TLS: that one's private key.")
+        Path | None, option("--key", metavar="FILE", help="TLS: the private key of --cert.")
     ] = None
 
     def make(self) -> security.Tls | None:

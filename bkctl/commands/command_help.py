@@ -52,6 +52,11 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
     )
 
 
+def written_argument(parameter: Any) -> str:
+    """An argument as in `[NAME]...`; Typer would add brackets of its own, and Python's type."""
+    return str(parameter.metavar or parameter.name.upper())
+
+
 def _examples(text: str) -> Iterator[str]:
     """The first ones, each with the lines that it goes on in."""
     _, _, told = text.partition("Example:\n")
@@ -81,12 +86,12 @@ def _write_options(
     for parameter in parameters:
         if (record := parameter.get_help_record(ctx)) is None:
             continue
+        written, told = record
         heading = getattr(parameter, "rich_help_panel", None) or "Options"
         if parameter.param_type_name == "argument":
-            heading = "Arguments"
+            heading, written = "Arguments", written_argument(parameter)
         elif "--help" in parameter.opts:
             heading = _LAST
-        written, told = record
         if is_short:
             told = _END.split(told, maxsplit=1)[0].rstrip(".")
         groups.setdefault(heading, []).append((written, told))

@@ -148,7 +148,7 @@ At = Annotated[
         help="As of when: the newest backup up to then, or the stores at that time.",
     ),
 ]
-Resume = Annotated[bool, option("--resume", help="Go on with an unfinished export in --to.")]
+Resume = Annotated[bool, option("--resume", help="Continue an unfinished export in --to.")]
 SkipDamaged = Annotated[
     bool,
     option("--skip-damaged", help="Leave out what is damaged, and list it."),

@@ -30,5 +30,5 @@ class Hooks(Group, frozen=True):
     ] = None
     on_failure: Annotated[
         str | None,
-        option("--on-failure", metavar="CMD", help="The same after any other end."),
+        option("--on-failure", metavar="CMD", help="Run CMD after any other exit code."),
     ] = None

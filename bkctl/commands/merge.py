@@ -59,7 +59,7 @@ Name = Annotated[
     str | None,
     options.option("--name", metavar="NAME", help="The merged backup's name; default: its time."),
 ]
-Resume = Annotated[bool, options.option("--resume", help="Take up a merge that is unfinished.")]
+Resume = Annotated[bool, options.option("--resume", help="Continue an unfinished merge.")]
 
 
 def merge(

@@ -59,7 +59,7 @@ WorkDir = Annotated[
 ]
 AllowGaps = Annotated[
     bool,
-    option("--allow-gaps", help="Go on though keys are not covered, and say which."),
+    option("--allow-gaps", help="Continue if some keys are not covered, and list them."),
 ]
 Jobs = Annotated[
     int | None,

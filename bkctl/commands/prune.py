@@ -56,11 +56,21 @@ class Keep(Group, frozen=True):
     ] = None
     keep_weekly: Annotated[
         int | None,
-        options.option("--keep-weekly", metavar="N", min=1, help="The same of N ISO weeks."),
+        options.option(
+            "--keep-weekly",
+            metavar="N",
+            min=1,
+            help="Keep the newest of each of the last N ISO weeks.",
+        ),
     ] = None
     keep_monthly: Annotated[
         int | None,
-        options.option("--keep-monthly", metavar="N", min=1, help="The same of N months."),
+        options.option(
+            "--keep-monthly",
+            metavar="N",
+            min=1,
+            help="Keep the newest of each of the last N months.",
+        ),
     ] = None
     keep_within: Annotated[
         str | None,

@@ -83,7 +83,7 @@ def regions(
         bool, typer.Option("--check", help="Check the region map, or else the store's own regions.")
     ] = False,
     show_raft: Annotated[
-        bool, typer.Option("--raft", help="Show where each region stands by the raft log.")
+        bool, typer.Option("--raft", help="Show each replica's status by the raft log.")
     ] = False,
     raw: Raw = False,
     access: SourceAccess,

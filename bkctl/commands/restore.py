@@ -92,7 +92,9 @@ _MAX_SHOWN = 50
 Backup = Annotated[
     str | None, typer.Argument(metavar="[NAME]", help="The backup; default: latest.")
 ]
-Name = Annotated[str | None, option("--name", metavar="NAME", help="The same as an option.")]
+Name = Annotated[
+    str | None, option("--name", metavar="NAME", help="The backup's name, given as an option.")
+]
 Partial = Annotated[
     bool,
     option("--partial", help="Take a partial backup, which lacks what its store had lost."),

@@ -56,11 +56,14 @@ class IntoTidb(Group, frozen=True):
     tidb_user: Annotated[
         str,
         option(
-            "--tidb-user", metavar="NAME", help=f"Who we are there; the password is in {PASSWORD}."
+            "--tidb-user",
+            metavar="NAME",
+            help=f"The user in that TiDB; the password is in {PASSWORD}.",
         ),
     ] = "root"
     tidb_password_file: Annotated[
-        Path | None, option("--tidb-password-file", metavar="FILE", help="Or in this file.")
+        Path | None,
+        option("--tidb-password-file", metavar="FILE", help="A file with that TiDB's password."),
     ] = None
     tidb_ca: Annotated[
         Path | None,

@@ -34,14 +34,14 @@ class SourceAccess(Group, frozen=True):
         bool,
         option(
             "--allow-minority",
-            help="Take regions, too, of which fewer than a majority of voters are at hand.",
+            help="Include regions with fewer than a majority of voters available.",
         ),
     ] = False
     raft_log: Annotated[
         RaftLogMode,
         option(
             "--raft-log",
-            help="How much of it is applied: what is known to be committed, all there is, or "
+            help="How much raft log to apply: what is known as committed, all there is, or "
             "nothing.",
         ),
     ] = RaftLogMode.COMMITTED

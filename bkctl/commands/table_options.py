@@ -14,7 +14,7 @@ Filter = Annotated[
     option(
         "--filter",
         metavar="DB.TABLE",
-        help="Only tables that fit, in br's language: 'db.*', '!db.log_*', '/^a/./b$/', @FILE. Of "
+        help="Only matching tables, in br's syntax: 'db.*', '!db.log_*', '/^a/./b$/', @FILE. Of "
         "several the last that fits decides.",
     ),
 ]

@@ -29,7 +29,7 @@ Add = Annotated[
     list[str] | None, typer.Option("--add", metavar="TAG", help="Add this tag; repeatable.")
 ]
 Remove = Annotated[
-    list[str] | None, typer.Option("--remove", metavar="TAG", help="Take it away; repeatable.")
+    list[str] | None, typer.Option("--remove", metavar="TAG", help="Remove this tag; repeatable.")
 ]
 Set = Annotated[
     list[str] | None,

@@ -81,7 +81,7 @@ _MAX_SHOWN = 50
 Names = Annotated[
     list[str] | None, typer.Argument(metavar="[NAME]...", help="Backups; default: the newest.")
 ]
-LevelOption = Annotated[Level, options.option("--level", help="How thoroughly.")]
+LevelOption = Annotated[Level, options.option("--level", help="How thoroughly files are checked.")]
 All = Annotated[bool, typer.Option("--all", help="Verify every complete backup.")]
 SubsetOption = Annotated[
     str | None,

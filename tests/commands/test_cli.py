@@ -295,3 +295,9 @@ def test_a_log_file_that_cannot_be_written_starts_nothing(tmp_path: Path) -> Non
 )
 def test_a_wrong_command_line_is_told_in_one_line(typed: list[str], told: str) -> None:
     assert bkctl(*typed).stderr == f"bkctl: {told}\n"
+
+
+def test_arguments_are_shown_as_they_are_typed():
+    shown = bkctl("verify", "--help").stdout
+    assert shown.splitlines()[0].endswith("verify [OPTIONS] [NAME]...")
+    assert "list[str]" not in shown
