@@ -41,7 +41,7 @@ class CorruptionError(BkctlError):
 
 
 class DamagedBackupError(CorruptionError):
-    """The same in a backup that was to be read."""
+    """Damage in a backup that was to be read."""
 
     exit_code = 5
 

@@ -171,7 +171,7 @@ def _limits(job: Job, read: ReadPlan) -> Mapping[int, int]:
 
 
 def _limit_of(replica_status: ReplicaStatus) -> int | None:
-    """The same of a store that is read alone."""
+    """Through when a region of a store that is read alone is complete; None for no limit."""
     is_assumed = (
         replica_status.applied_to > replica_status.commit and len(replica_status.voters) > 1
     )

@@ -80,7 +80,7 @@ def cut_by_contents(
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """The same for ranges that are compared, by the sums of the keys that a base shows.
+    """Cut ranges that are compared as the sums are cut of the keys that a base shows.
 
     `ranges` are of one view. Others stay as they are, and all are in key order as before.
     """

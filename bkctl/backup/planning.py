@@ -124,7 +124,7 @@ def may_have_schemas(files: Iterable[LiveFile]) -> bool:
 
 
 def may_have_schemas_in(stores: Stores) -> bool:
-    """The same of all files of some stores."""
+    """Whether any file of some stores can hold TiDB's schemas."""
     is_v1 = stores.ident.api_version == API_V1
     return is_v1 and may_have_schemas(
         file for source in stores.sources for file in source.live_files()

@@ -197,7 +197,7 @@ def _counts(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int)
 
 
 def _without_voters(choice: Choice, replicas: Sequence[Replica]) -> Choice:
-    """The same with the best there is, of which nothing is decided by its log."""
+    """The choice of the best replica there is, of which nothing is decided by its log."""
     there = [
         each
         for each in replicas

@@ -60,7 +60,7 @@ def decode(data: bytes, wanted: type[_T], most: int = MAX_VALUES) -> _T:
 
 
 def convert(value: object, wanted: type[_T]) -> _T:
-    """The same of what was read as JSON already."""
+    """Make a struct of what was read as JSON already; raises FieldError."""
     try:
         return msgspec.convert(value, wanted, dec_hook=_read)
     except msgspec.ValidationError as e:
@@ -124,7 +124,7 @@ def read_struct(
 def _read_at_once(
     data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
 ) -> _T | None:
-    """The same of a short document, in a fifth of the time; None where anything is wrong."""
+    """Read a short document whole, in a fifth of the time; None where anything is wrong."""
     try:
         document = loads(data)
         if not isinstance(document, dict) or not document.keys() >= set(needed):

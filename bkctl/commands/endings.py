@@ -14,7 +14,7 @@ class Terminated(KeyboardInterrupt):
 
 
 class HungUp(KeyboardInterrupt):
-    """The same of SIGHUP: the terminal is gone."""
+    """SIGHUP came: the terminal is gone."""
 
 
 UNWINDING: dict[int, type[BaseException]] = {

@@ -54,7 +54,7 @@ class Keys(Group, frozen=True):
         return tuple(text.strip() for text in given if is_named(text, self.key_format))
 
     def window_by(self, names: NamedKeys) -> tuple[bytes, bytes]:
-        """The same as `window`, where some are `named`; a table by itself is all of it."""
+        """The `window` of keys of which some are `named`; a table by itself is all of it."""
         first = self._parse("--start-key", self.start_key, names)
         last = self._parse("--end-key", self.end_key, names)
         if self.end_key is None and self.start_key is not None:

@@ -111,7 +111,7 @@ class NewerRecords:
 
 
 class ChangedRawScanner:
-    """The same of raw pairs of API V2; see `RawScanner`."""
+    """Scans the raw pairs of API V2 that a store shows and a chain does not."""
 
     def __init__(
         self,

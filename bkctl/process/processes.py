@@ -164,7 +164,7 @@ class Ending(NamedTuple):
 
 
 def ending_of(exitcode: int | None) -> Ending:
-    """The same of a process that ended with `exitcode`, as Python gives it."""
+    """How a process ended that has `exitcode`, as Python gives it."""
     if exitcode in _WANTS:
         return Ending(what_failed(_WANTS[exitcode]), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}

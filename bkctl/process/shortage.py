@@ -66,7 +66,7 @@ def what_failed(error: OSError | MemoryError | RecursionError) -> str:
 
 
 def reason_of(error: OSError) -> str:
-    """The same without the file, for a line that names it already."""
+    """Why a call failed, without the file: for a line that names it already."""
     return _lack(error.errno) if error.errno in LACKING else error.strerror or str(error)
 
 
@@ -82,7 +82,7 @@ def unreadable(path: object, error: OSError) -> str:
 
 
 def lack_in(text: str) -> str:
-    """The same of a library's message that quotes the system's; empty where nothing is lacking."""
+    """What is lacking, by a library's message that quotes the system's; else empty."""
     found = (number for number in LACKING - {errno.EAGAIN} if os.strerror(number) in text)
     return next(map(_lack, found), "")
 

@@ -93,7 +93,7 @@ def _regions(stream: JsonStream, source: str) -> list[Region]:
 
 
 def _with_numbers(value: object) -> object:
-    """The same with ids and counts as numbers, where some tool made texts of them."""
+    """A document with ids and counts as numbers, where some tool made texts of them."""
     if isinstance(value, list):
         return [_with_numbers(each) for each in value]
     if not isinstance(value, dict):

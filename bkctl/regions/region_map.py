@@ -46,7 +46,7 @@ class DroppedRegion(Struct, frozen=True):
 
     @property
     def skipped(self) -> Skipped:
-        """The same without the region's range."""
+        """Which region is left out and why, without its range."""
         return Skipped(self.region.id, self.reason)
 
 

@@ -165,7 +165,7 @@ class _Summaries:
         return damaged(folder.name, "its texts are too long to be shown beside the others'")
 
     def take_up(self, folder: BackupDir) -> BackupSummary:
-        """The same; a failure is told in the summary."""
+        """Summarize a folder; a failure is told in the summary."""
         try:
             return self.take_sound(folder)
         except StorageError as e:

@@ -155,7 +155,7 @@ class Chains:
     def find(
         self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """The same, of backups that were finished; UsageError for another."""
+        """As `look_up`, of backups that were finished; UsageError for another."""
         backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
         if backup.state is BackupState.UNFINISHED:
             by = f" (begun by {backup.claimed_by})" if backup.claimed_by else ""

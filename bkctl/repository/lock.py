@@ -88,7 +88,7 @@ def repository_lock(
 
 
 def _breaking_off(timing: Timing, is_cancelled: Callable[[], bool]) -> Timing:
-    """The same, but that sleep ends with CancelledError once the run is to stop."""
+    """A timing whose sleep ends with CancelledError once the run is to stop."""
 
     def check() -> None:
         if is_cancelled():

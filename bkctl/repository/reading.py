@@ -165,7 +165,7 @@ class ChainReader:
                     yield self._answer(number, version)
 
     def pairs(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The same as (key, value) alone."""
+        """Yield (key, value) of all that the chain shows in a range."""
         with self._telling_damage():
             yield from pairs_of_chain(self._usable_layers(), start, end)
 

@@ -302,7 +302,7 @@ def _odd_about(facts: BackupFacts, report: Report | None) -> str:
 
 
 def _with_stored(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts:
-    """The same with the files that are there, of a run that is not finished."""
+    """The facts of a run that is not finished, with the files that are there."""
     sizes = [info.size for info in backup_dir.list_files() if info.name.endswith(".sst")]
     return replace(facts, files=len(sizes), size=sum(sizes))
 

@@ -57,7 +57,7 @@ class HeldBackup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> HeldBackup:
-        """The same of a backup in a repository."""
+        """What is noted of a backup in a repository."""
         facts = backup.facts
         return cls(
             backup.name,

@@ -100,7 +100,7 @@ class SstReader:
             yield entry.handle
 
     def index_tops(self, shape: IndexShape) -> Iterator[IndexEntry]:
-        """The same, each with the separator that the upper of two levels has; else it is empty."""
+        """Yield the `index_partitions` with their separators; an index of one level has none."""
         return self._partitions(shape, self.index_handle)
 
     def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:

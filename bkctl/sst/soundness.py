@@ -78,12 +78,12 @@ def check_sound(
 
 
 def check_ends(reader: RandomReader, name: str) -> None:
-    """The same, but of the data only the first and the last block: what taking a file in reads."""
+    """Check what taking a file in reads: of the data only the first and the last block."""
     SstCheck(SstReader(reader, name), FirstDamage(name)).check_ends()
 
 
 def check_outline(reader: RandomReader, name: str) -> None:
-    """The same of all but the data: of any store's file, whatever records it holds."""
+    """Check all but the data, of any store's file, whatever records it holds."""
     for _ in sound_index(SstReader(reader, name, ingested=True)):
         pass
 

@@ -43,7 +43,7 @@ class Owner(Protocol):
 
 
 class BlockUpload:
-    """See cloud.Upload."""
+    """One blob on its way to Azure, block by block."""
 
     def __init__(self, owner: Owner, blob: BlobClient, name: str) -> None:
         self._owner, self._blob, self._name = owner, blob, name

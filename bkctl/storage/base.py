@@ -294,7 +294,7 @@ class Storage(ABC):
         """Open an object for reading at any offset. Raises NotFoundError."""
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
-        """The same, with the last `length` bytes at hand where that takes no request more.
+        """Open an object, with its last `length` bytes at hand where that takes no request more.
 
         `size` is how many the object should have, as far as that is known.
         """
@@ -315,7 +315,7 @@ class Storage(ABC):
         """
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """The same, of an object that cannot be deleted from the first moment on, if `retains`."""
+        """Create an object that cannot be deleted from the first moment on, if `retains`."""
         self.create(name, data)
 
     def retain(self, name: str) -> None:  # noqa: B027 - most storages keep nothing so

@@ -62,7 +62,7 @@ class Part(Struct, frozen=True):
 
 
 class MultipartUpload:
-    """See cloud.Upload."""
+    """One object on its way to S3, part by part."""
 
     def __init__(self, owner: Owner, bucket: str, key: str, upload_id: str, name: str) -> None:
         self._owner, self._name = owner, name

@@ -29,7 +29,7 @@ class StoredObject:
 
     @classmethod
     def of_bytes(cls, data: bytes) -> StoredObject:
-        """The same of what is at hand."""
+        """An object whose bytes are in memory."""
         return cls(read_bytes(data), len(data))
 
     def whole(self) -> ByteStream:

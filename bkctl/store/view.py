@@ -188,7 +188,7 @@ class PinnedView:
         self.put_file(name, pieces)
 
     def put_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """The same, of these bytes as they are, be they encrypted."""
+        """Put a file into the view with these bytes as they are, be they encrypted."""
         with making_files(self.db_dir):
             new = self.db_dir / f"{name}.new"
             with new.open("xb") as out:

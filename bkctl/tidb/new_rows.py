@@ -73,7 +73,7 @@ class NewRows:
         return self._values_at + begins, ends - begins
 
     def _in_some(self, rows: I64, places: I64) -> tuple[I64, I64]:
-        """The same of some rows, with a place for each."""
+        """Where values of some rows begin, and how long they are, with a place for each."""
         ends = self._ends[rows, places].astype(np.int64)
         begins = np.where(places > 0, self._ends[rows, places - 1], 0).astype(np.int64)
         if (is_wrong := (begins > ends) | (ends > self._room[rows])).any():

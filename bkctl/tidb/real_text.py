@@ -29,7 +29,7 @@ def plain_texts(numbers: Reals) -> ByteStrings:
 
 
 def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
-    """The same as SQL has them: very large and very small ones have exponents.
+    """Numbers as SQL shows them: very large and very small ones have exponents.
 
     With `is_rounded`, these have six digits. What is no number is 0.
     """

@@ -82,7 +82,7 @@ class StoreClient:
         return self.region_at(self.region_key(key))
 
     def region_at(self, region_key: bytes) -> Region:
-        """The same of a key as regions have it."""
+        """The region of a key that is encoded as regions have it."""
         found = self._regions.find(region_key)
         if found is None:
             found = self.pd.region_of(region_key)
@@ -108,7 +108,7 @@ class StoreClient:
         request: _Request,
         seconds: float = DEADLINE_SECONDS,
     ) -> tuple[_Response, Region]:
-        """The same for a request with a `start_key` and an `end_key`, which may span regions.
+        """Send a request with a `start_key` and an `end_key` to the first region that it spans.
 
         It is answered by the region of `start_key` for what lies in it: go on at the region's end.
         """

@@ -57,7 +57,7 @@ def _status(report: ExportReport) -> str:
 
 
 def without_names(report: ExportReport) -> ExportReport:
-    """The same with a mark for each name of a table, wherever it stands."""
+    """The report with a mark for each name of a table, wherever it stands."""
     names = [f"{each.database}.{each.table}" for each in report.tables]
     names.sort(key=len, reverse=True)
 

@@ -126,7 +126,7 @@ def test_the_store_is_only_refused_for_its_key(plain_store: Path) -> None:
     with pytest.raises(SourceError, match="give its master key with --master-key FILE"):
         Source(SourceOptions(store.path))
     store.write_key_file(store.key_file, bytes(32))
-    with pytest.raises(SourceError, match="not sealed by the master key"):
+    with pytest.raises(SourceError, match="not encrypted by the master key"):
         Source(options_of(store))
     (store.path / "key.dict").unlink()
     with pytest.raises(CorruptionError, match=r"key\.dict: missing"):

@@ -119,8 +119,8 @@ class Joining:
         if not is_over(end_ts, self._begun * 1000, is_live=source.is_live):
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s "
-                f"ago, and {source.path} is in use: what is committed up to then may still be on its "
-                "way; run --part later, or give an earlier one"
+                f"ago, and {source.path} is in use: what is committed up to then may still be on "
+                "its way; run --part later, or give an earlier one"
             )
 
     def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _OwnRecords]:

@@ -170,5 +170,5 @@ def records_of(store_id: int) -> str:
 
 
 def unchanged_of(store_id: int) -> str:
-    """The same of ranges that need not be read."""
+    """Where a store records the ranges that need not be read."""
     return f"{PARTS_DONE_FOLDER}/unchanged-{store_id}"

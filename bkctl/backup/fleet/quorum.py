@@ -49,7 +49,7 @@ class Quorum(Struct, frozen=True, dict=True):
         return {region_id: self._spread(choice) for region_id, choice in found.items()}
 
     def _spread(self, choice: Choice) -> Choice:
-        """The same, by another replica that is as good: so that each store gets its share."""
+        """The choice of another replica that is as good: so that each store gets its share."""
         best = choice.best
         if best is None or choice.unfit or best.number not in choice.decided:
             return choice

@@ -145,7 +145,7 @@ def _together(
 
 
 def _alone(segments: Iterable[Segment], snapshot: Snapshot, report: Report | None) -> _Parts:
-    """The same of what a backup has of its own window."""
+    """What to compare of a backup's own window, without its chain."""
     covered = sorted((report and report.covered) or (), key=_first_key)
     decided = sorted((report and report.decided_locks) or (), key=_key_of)
     for segment in segments:

@@ -199,7 +199,7 @@ def read_meta(
     open_object: OpenObject,
     most: Callable[[], int] = lambda: MAX_FILES,
 ) -> BackupMeta:
-    """The same of a stored backupmeta, and of objects that `open_object` opens by their names.
+    """Read a stored backupmeta, and the objects that `open_object` opens by their names.
 
     `most` is asked, where there are very many files, how many there can be at most.
     """

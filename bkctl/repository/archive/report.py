@@ -246,7 +246,7 @@ class Report(Struct, frozen=True):
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:
-        """The same of what is read in pieces.
+        """Read a report that comes in pieces.
 
         With `figures_only`, lists that are long are passed over, and left empty, as reports of very
         many ranges are large: nothing may be decided by the lists of such a report.

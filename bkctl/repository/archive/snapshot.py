@@ -220,7 +220,7 @@ def _numbered(
 def version_in_chain(
     layers: Sequence[tuple[Versions, KeySet]], raw_key: bytes
 ) -> tuple[int, Version] | None:
-    """The same of one key, for which no more is read than needed; None if no backup has it."""
+    """One key's newest version, for which no more is read than needed; None if none has it."""
     keys = KeyRange(raw_key, raw_key + b"\0")
     for number in range(len(layers) - 1, -1, -1):
         each, usable = layers[number]

@@ -45,7 +45,7 @@ _WRITE, _DEFAULT = "write", "default"
 
 
 class ChainContents:
-    """See Contents."""
+    """What a chain of backups has to be exported."""
 
     minority: tuple[int, ...] = ()
     refused: tuple[RangeFailure, ...] = ()

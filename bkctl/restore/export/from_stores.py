@@ -51,7 +51,7 @@ _LARGE, _SMALL = 64 << 20, 256 << 10
 
 
 class StoreContents:
-    """See Contents."""
+    """What pinned stores have to be exported."""
 
     backups: tuple[str, ...] = ()
 
