@@ -31,7 +31,7 @@ _NARROW = 256
 # So many bytes between two strings are copied with them.
 _GAP = 64
 # Who reads some bytes past a string's end need not copy all strings to make room for that.
-_SLACK = np.zeros(64, np.uint8)
+SLACK = np.zeros(64, np.uint8)
 # To copy so many bytes takes as long as to handle a string by itself.
 _FAR = 4096
 
@@ -143,7 +143,7 @@ class ByteStrings:
             starts += [piece.starts - low + offset for piece in of_one]
             offset += high - low
         lengths = np.concatenate([piece.lengths for piece in pieces])
-        joined = cls(np.concatenate((*buffers, _SLACK)), np.concatenate(starts), lengths)
+        joined = cls(np.concatenate((*buffers, SLACK)), np.concatenate(starts), lengths)
         commons = [piece.common for piece in pieces if piece.common is not None]
         if len(commons) == len(pieces):
             joined.common = np.concatenate(commons)

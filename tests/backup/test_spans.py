@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from bkctl.backup.balance import balance
 from bkctl.backup.spans import count_whole, finished_span, left_of, span_of, whole_of
@@ -222,3 +223,13 @@ def test_a_raw_store_without_regions_in_parts_is_exact(tmp_path: Path) -> None:
         0x219E2D9E5943185B,
     )
     assert (report.ranges.total, report.ranges.done, report.files) == (1, 1, 2)
+
+
+def test_the_last_ranges_are_cut_finer_than_the_first():
+    keys = [memcomparable.encode(b"k%03d" % i) for i in range(129)]
+    stored = [LiveFile(1, "write", 6, 100, b"z" + key + bytes(8), b"zz", 0) for key in keys[:-1]]
+    whole = range_between(1, b"", b"", False)
+    ranges = [replace(whole, start_key=a, end_key=b) for a, b in pairwise(keys[::8])]
+    pieces = balance(ranges, stored, 2, 200)
+    sizes = [keys.index(each.end_key) - keys.index(each.start_key) for each in pieces]
+    assert (sizes[0], sizes[-1], sum(sizes)) == (8, 2, 128)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
+import operator
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bkctl.codec.strings import ByteStrings, gather
+from bkctl.codec.strings import SLACK, ByteStrings, folded, gather
 from tests.soak import rounds
 
 pytestmark = pytest.mark.thorough
@@ -109,7 +111,9 @@ def test_joined_pieces_hold_each_buffer_once(parts: list[list[bytes]], data: st.
             expected += [part[i] for i in index]
     joined = ByteStrings.joined(pieces)
     assert joined.tolist() == expected
-    assert len(joined.data) <= sum(len(string) for part in parts for string in part)
+    assert len(joined.data) - len(SLACK) * (len(pieces) > 1) <= sum(
+        len(string) for part in parts for string in part
+    )
 
 
 def test_nothing_is_read_past_the_end() -> None:
@@ -118,3 +122,10 @@ def test_nothing_is_read_past_the_end() -> None:
     for offset, size in ((7, 4), (0, 11)):
         with pytest.raises(IndexError):
             gather(data, np.array([offset]), size)
+
+
+@pytest.mark.parametrize("count", [1, 128, 129, 192, 193, 1000])
+def test_rows_are_folded_without_what_lies_between_them(count):
+    rows = np.random.default_rng(count).integers(0, 256, (count, 11), np.uint8)[:, 3:10]
+    expected = functools.reduce(operator.xor, rows)
+    assert folded(np.bitwise_xor, rows).tolist() == expected.tolist()

@@ -27,7 +27,7 @@ from bkctl.sst import writer
 from bkctl.storage import local
 
 def look():
-    with open(os.environ["TOLD"], "a") as told:
+    with open(os.environ["TOLD"], "a", buffering=1) as told:
         for place in os.environ["PLACES"].split(":"):
             for folder, folders, files, handle in os.fwalk(place):
                 for name in (".", *folders, *files):

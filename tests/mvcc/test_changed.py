@@ -165,3 +165,9 @@ def test_a_chain_that_cannot_be_read_is_no_base() -> None:
     scan = ChangedRecords(iter(()), Damaged(), WRITES, KeySum())
     with pytest.raises(NoBaseError, match="the base cannot be read: a block is damaged"):
         scan.take()
+
+
+def test_keys_with_one_number_are_not_taken_for_each_other(monkeypatch):
+    monkeypatch.setattr(KeySum, "numbers", lambda self, keys: keys.lengths.astype("u8"))
+    old, new = ([(versioned_key(b"a", ts), record(ts, True))] for ts in (10, 110))
+    assert changed(Batches(new, []), Batches(old, []), WRITES) == new

@@ -141,3 +141,16 @@ def test_mutated_payloads_give_a_block_or_corruption(codec: int, data: st.DataOb
 def test_bzip2_streams_are_those_of_the_standard_library() -> None:
     payload = varints(len(PLAIN)) + bz2.compress(PLAIN)
     assert Decompressor(5).decompress(compression.BZIP2, payload, LIMIT) == PLAIN
+
+
+@pytest.mark.parametrize("codec", [compression.LZ4, compression.ZSTD])
+@pytest.mark.parametrize("size", [127, 128, (1 << 14) - 1, 1 << 14, (1 << 21) - 1, 1 << 21])
+def test_a_block_is_held_to_its_size_however_long_that_is_written(codec, size):
+    def read(declared, limit):
+        content = compressed(codec, bytes(size), declared) + bytes([codec])
+        return Decompressor(2).decompress_block(content, limit)
+
+    assert read(size, size) == bytes(size)
+    for declared, limit in ((size - 1, size), (size + 1, size + 1), (size, size - 1)):
+        with pytest.raises(CorruptionError):
+            read(declared, limit)
