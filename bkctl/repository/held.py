@@ -1,4 +1,4 @@
-"""What cannot be deleted yet, as the storage keeps it: object lock, retention, legal holds."""
+"""What cannot be deleted yet: for object lock, retention, legal holds, or backups inside of it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ def why_held(storage: Storage, objects: Collection[ObjectInfo], now: float) -> s
     """
     known = list(objects)
     for info in objects:
-        if info.name.endswith(f"/{META_NAME}") and info.kept_until <= now:
+        folder, _, name = info.name.rpartition("/")
+        if name == META_NAME and "/" in folder:
+            # Its own folder was once given as --storage.
+            return f"the folder of another backup, {folder}: move that out of it first"
+        if name == META_NAME and info.kept_until <= now:
             known.append(storage.stat(info.name) or info)
     until = max((info.kept_until for info in known), default=0.0)
     if until <= now:

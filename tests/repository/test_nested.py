@@ -1,0 +1,28 @@
+"""A backup that was taken into another one's folder does not go with that one."""
+
+import pytest
+
+from bkctl.errors import UsageError
+from bkctl.repository.deletion import plan_deletion
+from bkctl.repository.prune import plan_prune
+from bkctl.repository.retention import Policy
+from bkctl.storage.url import open_storage, parse_storage
+from tests.backup.nights import Nights
+from tests.lives.inline import inline
+
+NOW = 2e9
+
+
+def test_neither_prune_nor_delete_takes_it_along(tmp_path):
+    with inline():
+        nights = Nights(tmp_path, incremental=False)
+        for minute, name in enumerate(["one", "two", "three", "inner"]):
+            if name == "inner":
+                nights.repository /= "one"
+            nights.put(b"key", 10 * minute)
+            nights.back_up(name, 10 * minute + 5)
+    with open_storage(parse_storage(str(nights.repository.parent))) as storage:
+        plan = plan_prune(storage, Policy(last=1), 0, NOW)
+        assert [each.name for each in plan.removals] == ["two"]
+        with pytest.raises(UsageError, match="one is the folder of another backup, one/inner"):
+            plan_deletion(storage, ["one"], NOW)
