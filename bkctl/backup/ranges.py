@@ -133,15 +133,18 @@ class Ranges:
                 pending = self._fill(files, scanner, brange, database, advance)
             except OtherPastError:
                 files.discard()
-                base.credit = min(base.credit, _MOST_CREDIT) - 1
-                return alone()
+                raise
             base.credit += 1 if key_sum else _CREDIT_WITHOUT_TRYING
             if decided is not None:
                 decided.extend(locks)
             return pending
 
         base = self._open_base()
-        return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
+        try:
+            return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
+        except OtherPastError:
+            base.credit = min(base.credit, _MOST_CREDIT) - 1
+        return alone()
 
     def _files_of(self, place: int, saver: Saver) -> RangeOutput:
         task, brange = self._task, self._ranges[place]
