@@ -20,10 +20,8 @@ import lz4.block
 import numpy as np
 import snappy
 import zstandard
-from msgspec import Struct
 
 from bkctl.codec.crc32c import stored_crc32c
-from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
@@ -33,6 +31,7 @@ from bkctl.sst.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
 from bkctl.sst.encode import encode_blocks, encode_index
 from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
 from bkctl.sst.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
+from bkctl.sst.reuse import Rows, from_row, whole_blocks
 
 FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
@@ -283,72 +282,3 @@ def _block(entries: Iterable[bytes]) -> bytes:
     pieces = list(entries)
     restarts = [0, *accumulate(map(len, pieces[:-1]))]
     return b"".join(pieces) + struct.pack(f"<{len(restarts) + 1}I", *restarts, len(restarts))
-
-
-# Tells which records, about to be laid out in blocks, make up blocks that can be taken over.
-#
-# Records come in pieces, which are cut anywhere; a block may have its records in several of them.
-#
-#     pieces   |......|..............|...|..........|
-#     blocks       |xxxxx|xxxxx|   |xxxxx|     |xxxx     whose rest may come with the next piece
-
-
-class Rows(Struct):
-    """Records to be written: keys and values."""
-
-    keys: ByteStrings
-    values: ByteStrings
-
-    def __len__(self) -> int:
-        return len(self.keys)
-
-    def slice(self, start: int, stop: int) -> Rows:
-        """Records `[start, stop)`."""
-        return Rows(self.keys.slice(start, stop), self.values.slice(start, stop))
-
-
-Whole = tuple[int, int, bytes, StoredBlock]
-"""A block with all its records, `[first, stop)` of those of all pieces, and the last one's key."""
-
-
-def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
-    """The blocks made with `codec` that are whole, and where the one begins that may become so.
-
-    Without such a one that is behind the last record.
-    """
-    found: list[Whole] = []
-    start, begun = 0, None
-    for piece in pieces:
-        end, going_on = start + len(piece), None
-        ended: list[tuple[int, int, StoredBlock]] = []
-        stored = piece.values.blocks
-        if stored is not None:
-            firsts = stored.firsts + start
-            places = firsts.tolist(), (firsts + stored.counts).tolist()
-            for block, first, stop in zip(stored.blocks, *places, strict=True):
-                # Where its first records came at the right distance, nothing came in between.
-                if block.codec != codec or (first < start and (block, first) != begun):
-                    continue
-                if stop > end:
-                    going_on = block, first
-                else:
-                    ended.append((first, stop, block))
-        if ended:
-            last_rows = np.array([stop for _, stop, _ in ended]) - (start + 1)
-            last_keys = piece.keys.take(last_rows).tolist()
-            for (first, stop, block), key in zip(ended, last_keys, strict=True):
-                found.append((first, stop, key, block))
-        start, begun = end, going_on
-    return found, start if begun is None else begun[1]
-
-
-def from_row(pieces: Sequence[Rows], row: int) -> list[Rows]:
-    """The records from `row` of all pieces on."""
-    kept: list[Rows] = []
-    start = sum(map(len, pieces))
-    for piece in reversed(pieces):
-        if start <= row:
-            break
-        start -= len(piece)
-        kept.append(piece.slice(row - start, len(piece)) if start < row else piece)
-    return kept[::-1]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, NoBaseError
-from bkctl.mvcc.changed_scan import RAW_PAIRS, WRITES, ChangedRecords, Form
+from bkctl.mvcc.changed_records import RAW_PAIRS, WRITES, ChangedRecords, Form
 from bkctl.mvcc.key_sum import KeySum
 from bkctl.mvcc.keys import versioned_key
 from tests.archive.made_backups import write_record

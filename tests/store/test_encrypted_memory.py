@@ -12,8 +12,8 @@ import pytest
 import rocksdict
 
 from bkctl.errors import StorageError
-from bkctl.store import encrypted_database, encrypted_view, flush, memory
-from bkctl.store.encrypted_database import EncryptedDatabase
+from bkctl.store import encrypted_view, flush, memory, memory_scan
+from bkctl.store.memory_scan import EncryptedDatabase
 from bkctl.store.open_view import open_database
 from bkctl.store.source import Source, SourceOptions
 from bkctl.store.tables import Tables
@@ -93,9 +93,9 @@ def deleted_ranges(tmp_path: Path) -> Path:
     return path.parent
 
 
-def whole_scan(source: Source) -> encrypted_database.MemoryScan:
+def whole_scan(source: Source) -> memory_scan.MemoryScan:
     """A scan of the family `write` by RocksDB alone."""
-    return encrypted_database.MemoryScan(Tables(source.db_dir), source.path, "write", b"", b"\xff")
+    return memory_scan.MemoryScan(Tables(source.db_dir), source.path, "write", b"", b"\xff")
 
 
 @pytest.mark.thorough
@@ -103,7 +103,7 @@ def whole_scan(source: Source) -> encrypted_database.MemoryScan:
 def test_what_only_rocksdb_can_read_is_read_in_memory(
     deleted_ranges: Path, shared_memory: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    monkeypatch.setattr(encrypted_database, "_PART_BYTES", part)
+    monkeypatch.setattr(memory_scan, "_PART_BYTES", part)
     expected = read(SourceOptions(deleted_ranges))
     keys = dict(expected["write"])
     assert keys[b"z000055"] == b"again"
@@ -139,7 +139,7 @@ def test_a_part_is_as_much_as_some_files_reach_into(
     plain_store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = encrypt_store(plain_store)
-    monkeypatch.setattr(encrypted_database, "_PART_BYTES", 1)
+    monkeypatch.setattr(memory_scan, "_PART_BYTES", 1)
     with Source(options_of(store)) as source:
         files = [file for file in source.live_files() if file.family == "write"]
         scan = whole_scan(source)

@@ -11,9 +11,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.store import column_scan
-from bkctl.store.column_scan import RowScan
+from bkctl.store import row_scan
 from bkctl.store.database import Database
+from bkctl.store.row_scan import RowScan
 from bkctl.store.tables import UnreadableError
 from tests.soak import rounds
 from tests.store.test_column_scan import (
@@ -52,8 +52,8 @@ def test_rows_show_what_rocksdb_shows(
     changes: list[tuple[str, object]], version: int, taken: int, low: bytes, high: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(column_scan, "_TAKEN_RECORDS", taken)
-        patch.setattr(column_scan, "_READ_BYTES", taken)
+        patch.setattr(row_scan, "_TAKEN_RECORDS", taken)
+        patch.setattr(row_scan, "_READ_BYTES", taken)
         store = Store(Path(folder) / "store", version)
         for name, argument in changes:
             getattr(store, name)(argument)
