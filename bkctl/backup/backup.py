@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -80,11 +79,6 @@ from bkctl.storage.counted import counted_storage
 from bkctl.store.ident import API_NAMES, API_V2, raw_window
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
 
-if TYPE_CHECKING:
-    from bkctl.backup.job import RunContext
-    from bkctl.backup.opening import Opened
-    from bkctl.backup.request import BackupRequest
-
 _CLOCK_IS_BEHIND = (
     "the store was written to after this machine's now: one of the clocks is wrong, and garbage "
     "collection may have taken versions as of the end, so the backup counts for nothing complete; "
@@ -125,9 +119,9 @@ def take_backup(
         _open_repository(request, opened.stores, context) as (storage, lock),
         request.gc_hold or contextlib.nullcontext(),
     ):
-        request = with_window(request, opened, _store_id(request, opened.stores), context)
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
-        scope = scope_of(request.scope, ident.api_version, opened.stores.path)
+        meant = _with_named_keys(request, opened, store_id, context)
+        scope = scope_of(meant, ident.api_version, opened.stores.path)
         found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
         # What is proven of the stores is to be true of them as they are read.
         job = _follow(request, scope, opened.stores, storage, begun, notify)
@@ -429,12 +423,12 @@ def _publish(
     return report
 
 
-def with_window(
+def _with_named_keys(
     request: BackupRequest, opened: Opened, store_id: int, context: RunContext
-) -> BackupRequest:
-    """The request with the keys that are meant; raises as `peek_schemas` does, and UsageError."""
+) -> Scope:
+    """The scope with the keys that names of tables mean; raises as `peek_schemas` does."""
     if request.read_window is None:
-        return request
+        return request.scope
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
     found = plan_and_check(opened, wanted_by(request, scope, store_id, context.is_cancelled))
     with peek_schemas(
@@ -447,5 +441,4 @@ def with_window(
         is_cancelled=context.is_cancelled,
     ) as schemas:
         start, end = request.read_window(schemas)
-    scope = structs.replace(request.scope, start_key=start, end_key=end)
-    return structs.replace(request, scope=scope, read_window=None)
+    return structs.replace(request.scope, start_key=start, end_key=end)
