@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from bkctl.process.events import DoneRange, JobRange, SilentListener
+from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.repository.archive.pace import Pace, SlowRange, Took
 
 _FIRST_STEP = 0.25
@@ -19,7 +19,7 @@ _MOST_STEPS = 120
 _MOST_SLOW = 10
 
 
-class PaceNotes(SilentListener):
+class PaceNotes(Listener):
     """A listener that the run's events go through; `clock` gives seconds that never go back."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

@@ -18,7 +18,7 @@ from bkctl.backup.task import DEFAULT_SST_MAX_SIZE, BackupTask
 from bkctl.backup.wait import LOCKED
 from bkctl.cluster.stores import Stores
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, SourceError, UsageError
-from bkctl.process.events import SilentListener
+from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
@@ -87,9 +87,7 @@ def peek_schemas(
         )
         executor.staff(len(plan.ranges))
         shares = FairShares(plan.ranges, executor)
-        result = BackupRun(
-            executor, task, shares, SilentListener(), is_cancelled=is_cancelled
-        ).run()
+        result = BackupRun(executor, task, shares, Listener(), is_cancelled=is_cancelled).run()
         if result.cancelled:
             raise CancelledError(0)
         for failure in result.failures:

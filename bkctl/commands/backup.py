@@ -6,12 +6,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
-from bkctl.codec.tso import format_ts
-from bkctl.commands import part as parts
 from bkctl.commands.amounts import duration
-from bkctl.commands.backup_log import know_tables_of, log_ending, log_resumable
 from bkctl.commands.cluster_options import Tls
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.executors import Executors, executor_for
@@ -19,7 +14,7 @@ from bkctl.commands.file_options import GroupReadable, SstFiles
 from bkctl.commands.gc_options import GarbageCollection
 from bkctl.commands.grouping import Group
 from bkctl.commands.hook_options import Hooks
-from bkctl.commands.jobs import bounded_jobs, telling_jobs
+from bkctl.commands.jobs import bounded_jobs
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import (
     AllowGaps,
@@ -30,7 +25,6 @@ from bkctl.commands.options import (
     RateLimit,
     ReadAll,
     bytes_a_second,
-    notify,
     option,
     required,
 )
@@ -43,17 +37,13 @@ from bkctl.commands.region_options import (
     region_map_loader,
 )
 from bkctl.commands.repository_options import Repository, WaitLock
-from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.store_options import Dbs, More, SourceAccess
 from bkctl.commands.table_options import Filter, table_filter
-from bkctl.commands.watch import Watch, Watchers, watched
+from bkctl.commands.watch import Watchers, watched
 from bkctl.commands.window_options import Window, check_clock
 from bkctl.errors import BkctlError, CancelledError, UsageError
-from bkctl.ui import log
 
 if TYPE_CHECKING:
-    from bkctl.backup.executor import Executor
-    from bkctl.backup.request import BackupRequest
     from bkctl.repository.archive.report import Report
 
 HELP = """\
@@ -93,9 +83,6 @@ but of some regions fewer than a majority of voters were at hand
 (--allow-minority); 8 published, but without keys that the store has lost
 (--skip-damaged); 129/130/143 interrupted.
 """
-
-_MINORITY = 7
-_PARTIAL = 8
 
 
 class Following(Group, frozen=True):
@@ -153,6 +140,39 @@ class Naming(Group, frozen=True):
     ] = False
 
 
+class Parts(Group, frozen=True):
+    """Parts on several machines"""
+
+    part: Annotated[
+        bool,
+        option(
+            "--part",
+            help="Take this store's part of a backup that the machines of other stores take parts "
+            "of, too; bkctl seal publishes it. All give the same --name, --end-ts and options.",
+        ),
+    ] = False
+    wait: Annotated[
+        str | None,
+        option(
+            "--wait",
+            metavar="SPAN",
+            help="With --part: wait that long, like 30m, for the parts that this one depends on.",
+        ),
+    ] = None
+
+    def check(self, window: Window) -> None:
+        """Raise UsageError where a part has no fixed end, or --wait no part."""
+        if not self.part:
+            if self.wait is not None:
+                raise UsageError("--wait is for --part; add that, or leave --wait out")
+            return
+        if window.ends_by_clock:
+            raise UsageError(
+                "--part needs an --end-ts that is the same on all machines: a TSO or a time, as in "
+                '--end-ts "$(date -u +%Y-%m-%dT%H:00:00Z)" for the last full hour'
+            )
+
+
 Pd = Annotated[
     str | None,
     option(
@@ -208,7 +228,7 @@ def backup(
     jobs: Jobs = None,
     batch_size: BatchSize = None,
     rate_limit: RateLimit = None,
-    part: parts.Parts,
+    part: Parts,
     executors: Executors,
     wait_lock: WaitLock = None,
     encryption: Encryption,
@@ -230,6 +250,7 @@ def backup(
         from bkctl.backup.salvage import check_salvage
         from bkctl.backup.scope import Scope
         from bkctl.backup.wait import Timeout
+        from bkctl.commands.backup_run import Reporting, run_backup, run_part
         from bkctl.storage.url import load_backend
         from bkctl.store.layout import is_in_use
 
@@ -308,15 +329,16 @@ def backup(
         )
         check_salvage(request, is_local=dask is None and not part.part)
         load_backend(request.storage)
+        reporting = Reporting(watch, progress, jobs, output.json)
         if part.part:
             if dask is not None:
                 raise UsageError(
                     "--part takes the part of a store of this machine; leave --executor out"
                 )
-            parts.run_part(request, part.wait, progress, watch, jobs, as_json=output.json)
+            run_part(request, part.wait, reporting)
             return
         with executor_for(dask, request, count) as workers:
-            _run(request, workers, progress, watch, jobs, as_json=output.json)
+            run_backup(request, workers, reporting)
 
 
 def _seconds(name: str, text: str | None) -> int | None:
@@ -339,90 +361,3 @@ def _unbegun_report(
         errors=(RangeError(0, b"", b"", error.kind, str(error)),),
         started_at=begun,
     )
-
-
-def _run(
-    request: BackupRequest,
-    executor: Executor,
-    progress: ProgressMode,
-    watch: Watch,
-    asked_jobs: int | None,
-    *,
-    as_json: bool,
-) -> None:
-    from bkctl.backup.backup import take_backup
-    from bkctl.backup.outcome import failed_report
-    from bkctl.ui.output import print_json
-    from bkctl.ui.progress import make_listener
-
-    begun = time.time()
-    watch.failed = lambda error: failed_report(request, error, begun)
-    log.detail("starting", f"backup to {request.storage}", **_log_fields(request))
-    with stop_on_signal() as stop:
-        try:
-            listener = telling_jobs(
-                watch.listener(make_listener(progress.value, says_why=False)), asked_jobs
-            )
-            report = take_backup(request, listener, stop.is_asked, executor, notify)
-        except BkctlError as e:
-            # What gives up below knows of no signal's number.
-            error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e
-            watch.report = failed_report(request, error, begun)
-            if as_json:
-                print_json(watch.report.to_json_dict())
-            raise error from None
-        watch.report = report
-    if as_json:
-        print_json(report.to_json_dict())
-    else:
-        _print_summary(report)
-    if (report.errors or report.uncovered) and not request.scope.is_raw:
-        know_tables_of(report, request.storage, request.cipher)
-    log_ending(report, salvages=request.source.salvages)
-    log_resumable(report)
-    if report.status == "cancelled":
-        raise CancelledError(stop.signum)
-    if report.errors:
-        kinds = {error.kind for error in report.errors}
-        raise typer.Exit(4 if kinds == {"key_is_locked"} else 3)
-    if report.lost:
-        raise typer.Exit(_PARTIAL)
-    if report.minority:
-        raise typer.Exit(_MINORITY)
-
-
-def _print_summary(report: Report) -> None:
-    from bkctl.ui.human import format_count
-    from bkctl.ui.output import Page
-    from bkctl.ui.summary import print_figures, print_outcome
-
-    page = Page.of_stdout()
-    counts = report.ranges
-    since = f"after {report.start_ts} ({format_ts(report.start_ts)}) " if report.start_ts else ""
-    print_outcome(page, report)
-    page.line(f"  window  {since}up to {report.end_ts} ({format_ts(report.end_ts)})")
-    if report.note:
-        page.line(f"  chain   {report.note}")
-    page.line(
-        f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed, "
-        f"{counts.skipped} skipped"
-    )
-    print_figures(page, report)
-    if report.decided_locks:
-        count = format_count(len(report.decided_locks), "lock")
-        page.line(f"  locks   {count} decided by their transactions, listed in report.json")
-        if presumed := sum(lock.is_presumed for lock in report.decided_locks):
-            count = format_count(presumed, "lock")
-            page.line(f"          {count} of transactions that nobody can end any more")
-
-
-def _log_fields(request: BackupRequest) -> dict[str, object]:
-    return {
-        "db": " ".join(str(each.path) for each in (request.source, *request.others)),
-        "storage": str(request.storage),
-        "start_ts": request.scope.start_ts,
-        "end_ts": request.scope.end_ts,
-        "incremental": request.incremental,
-        "resume": request.resume,
-        "jobs": request.jobs,
-    }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from bkctl.commands.options import notify
-from bkctl.process.events import Listener, Listeners, SilentListener
+from bkctl.process.events import Listener, Listeners
 
 MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4
@@ -42,7 +42,7 @@ def cores() -> int:
     return os.cpu_count() or 1
 
 
-class _FewParts(SilentListener):
+class _FewParts(Listener):
     def __init__(self, asked: int) -> None:
         self._asked, self._has_told = asked, False
 

@@ -117,8 +117,11 @@ class DoneRange(Struct, frozen=True):
     count: int = 1
 
 
-class Listener(Protocol):
-    """Receives a run's events; every method returns at once and raises nothing."""
+class Listener:
+    """Receives a run's events; every method returns at once and raises nothing.
+
+    This one heeds none: a subclass has methods for those that it does.
+    """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
         """The plan is known and workers start; keys are the region map's estimate, if any."""
@@ -142,32 +145,7 @@ class Listener(Protocol):
         """The storage was used this much more, by a worker or the run itself."""
 
 
-class SilentListener:
-    """Heeds nothing: the base of listeners that heed some events only."""
-
-    def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        """See Listener."""
-
-    def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """See Listener."""
-
-    def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """See Listener."""
-
-    def range_done(self, worker: int, done: DoneRange) -> None:
-        """See Listener."""
-
-    def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        """See Listener."""
-
-    def finished(self) -> None:
-        """See Listener."""
-
-    def storage_used(self, counts: Sequence[OperationCounts]) -> None:
-        """See Listener."""
-
-
-class Listeners:
+class Listeners(Listener):
     """Passes every event on to several listeners."""
 
     def __init__(self, *listeners: Listener) -> None:

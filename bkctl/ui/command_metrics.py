@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from bkctl.process.events import SilentListener
+from bkctl.process.events import Listener
 from bkctl.ui.metrics_file import Samples, continued
 
 PREFIX = "bkctl_"
@@ -36,7 +36,7 @@ class Family(Struct, frozen=True):
         return {"labelnames": self.labels} | ({"buckets": self.buckets} if self.buckets else {})
 
 
-class CommandMetrics(SilentListener):
+class CommandMetrics(Listener):
     """Metrics of one run of a command; `render` gives them once the run has ended."""
 
     def __init__(self, command: str, families: Sequence[Family]) -> None:

@@ -11,7 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from bkctl.process.events import DoneRange, JobRange, SilentListener
+from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.keys import describe_key, shorten_middle
 from bkctl.ui.lines import QuietStream, failure_line
@@ -22,7 +22,7 @@ _BAR_WIDTH = 30
 _KEY_WIDTH = 40
 
 
-class RichListener(SilentListener):
+class RichListener(Listener):
     """Draws a run's state four times a second, and failures above it as they come."""
 
     def __init__(

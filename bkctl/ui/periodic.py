@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from bkctl.process.events import DoneRange, JobRange, SilentListener
+from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.ui.tally import Tally
 
 PERIOD_SECONDS = 10.0
 
 
-class PeriodicListener(SilentListener):
+class PeriodicListener(Listener):
     """Keeps the tally; a subclass says how it is told, and what else is."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 from bkctl.errors import UsageError
-from bkctl.process.events import JobRange, Listener, Listeners, SilentListener
+from bkctl.process.events import JobRange, Listener, Listeners
 from bkctl.ui import log, quiet
 from bkctl.ui.json_progress import JsonListener
 from bkctl.ui.lines import OnlyRecorded, QuietStream, failure_line
@@ -44,7 +44,7 @@ def make_listener(
         return JsonListener(clock, says_progress=mode != "none")
     stream = stream or sys.stderr
     if mode == "none" or stream is None:  # a closed stderr is None
-        return SilentListener()
+        return Listener()
     if mode == "rich" or (mode == "auto" and is_screen(stream)):
         from bkctl.ui.live import RichListener
 

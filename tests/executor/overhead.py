@@ -19,7 +19,7 @@ from bkctl.backup.request import BackupRequest
 from bkctl.backup.scope import Scope
 from bkctl.backup.workers import backup_workers
 from bkctl.commands.region_options import load_region_map
-from bkctl.process.events import SilentListener
+from bkctl.process.events import Listener
 from bkctl.storage.url import parse_storage
 from bkctl.store.source import SourceOptions
 from examples.tikv_store import TikvStore
@@ -28,7 +28,7 @@ from tests.executor.machines import dask_cluster
 STORE = 4
 
 
-class Stopwatch(SilentListener):
+class Stopwatch(Listener):
     """The seconds from the workers' start to the last range's end."""
 
     seconds = 0.0

@@ -16,7 +16,7 @@ from bkctl.backup.task import BackupTask, RangeDone, RangeStarted
 from bkctl.cluster.choice import Choice, Replica
 from bkctl.cluster.raft.replica_status import Completeness, ReplicaStatus
 from bkctl.errors import CancelledError, CorruptionError, SourceError
-from bkctl.process.events import SilentListener
+from bkctl.process.events import Listener
 from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -79,7 +79,7 @@ def run(losses: list[Again], views: list[int]) -> tuple[RunResult, Losing]:
     given = cast(Any, executor)
     task = cast(BackupTask, None)
     shares = FairShares(ranges, given)
-    return BackupRun(given, task, shares, SilentListener(), batch_size=8).run(), executor
+    return BackupRun(given, task, shares, Listener(), batch_size=8).run(), executor
 
 
 def test_what_a_lost_machine_had_begun_is_tried_again() -> None:

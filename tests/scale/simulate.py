@@ -35,7 +35,7 @@ from bkctl.backup.request import BackupRequest
 from bkctl.backup.scope import Scope
 from bkctl.codec.memcomparable import encode
 from bkctl.commands.benchmark.stores import END_TS, KINDS, make_store
-from bkctl.process.events import SilentListener
+from bkctl.process.events import Listener
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
@@ -244,7 +244,7 @@ def count_messages(folder: Path, regions: int, jobs: int) -> tuple[Wire, Report]
         name="simulated",
     )
     with counting() as wire:
-        report = take_backup(request, SilentListener())
+        report = take_backup(request, Listener())
     return wire, report
 
 

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.process.events import DoneRange, SilentListener
+from bkctl.process.events import DoneRange, Listener
 from bkctl.ui.lines import QuietStream
 from bkctl.ui.live import RichListener
 from bkctl.ui.progress import PlainListener, make_listener
@@ -43,14 +43,14 @@ def test_auto_is_rich_on_a_terminal_and_plain_on_a_dumb_one(
 
 
 def test_none_is_silent_and_another_mode_an_error() -> None:
-    assert isinstance(make_listener("none"), SilentListener)
+    assert type(make_listener("none")) is Listener
     with pytest.raises(UsageError, match="'loud'"):
         make_listener("loud")
 
 
 def test_a_closed_stderr_makes_it_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", None)
-    assert isinstance(make_listener("auto"), SilentListener)
+    assert type(make_listener("auto")) is Listener
 
 
 def test_plain_says_a_line_every_ten_seconds_and_one_at_the_end(clock: Clock) -> None:
