@@ -26,7 +26,7 @@ from bkctl.repository.archive.tables import (
     MAX_SECRET_BYTES,
     SCHEMAS,
     IndexObject,
-    Shelf,
+    MetaWriter,
     TableNotes,
 )
 from bkctl.store.ident import API_V1
@@ -128,12 +128,12 @@ def describe_tables(
     if not schemas.databases:
         return meta, []
     # br would want objects that are encrypted, too, each with an IV.
-    shelf = Shelf(backup_dir.write_index, limit if cipher is None else MAX_SECRET_BYTES)
+    meta_writer = MetaWriter(backup_dir.write_index, limit if cipher is None else MAX_SECRET_BYTES)
     try:
-        describing = _Describing(shelf, meta, schemas, covered, wanted)
+        describing = _Describing(meta_writer, meta, schemas, covered, wanted)
         tables = describing.run()
     except BaseException:
-        backup_dir.remove_index(shelf.names)
+        backup_dir.remove_index(meta_writer.names)
         raise
     if tables is None:
         return meta, describing.missing
@@ -145,7 +145,7 @@ class _Describing:
 
     def __init__(
         self,
-        shelf: Shelf,
+        meta_writer: MetaWriter,
         meta: BackupMeta,
         schemas: SchemaReader,
         covered: KeySet,
@@ -153,7 +153,7 @@ class _Describing:
     ) -> None:
         self._schemas, self._covered, self._wanted = schemas, covered, wanted
         self.missing: list[str] = []
-        self._shelf = shelf
+        self._meta_writer = meta_writer
         self._files = meta.files
         self._of_table: defaultdict[int | None, list[BackupFile]] = defaultdict(list)
         for file in meta.files:
@@ -162,25 +162,25 @@ class _Describing:
     def run(self) -> TableNotes | None:
         """Describe all tables but TiDB's own; None if some are missing, and no others are there."""
         self._schemas.read_counters()
-        drawer = self._shelf.open(SCHEMAS)
+        listed = self._meta_writer.open(SCHEMAS)
         shown: set[str] = set()
         # In backupmeta itself, as not every br reads these, and `list` is to say so.
         bare: list[bytes] = []
         for message, files in self._messages():
             encoded = message.SerializeToString(deterministic=True)
             if message.table:
-                drawer.add(encoded)
+                listed.add(encoded)
             else:
                 bare.append(encoded)
             shown.update(file.name for file in files)
-        drawer.close()
-        if self.missing and not (drawer.left or drawer.objects or bare):
+        listed.close()
+        if self.missing and not (listed.left or listed.objects or bare):
             return None
         inside = [file for file in self._files if file.name in shown]
         beside = [file for file in self._files if file.name not in shown]
         return TableNotes(
-            schemas=(*bare, *drawer.left),
-            schema_objects=tuple(drawer.objects),
+            schemas=(*bare, *listed.left),
+            schema_objects=tuple(listed.objects),
             beside=frozenset(file.name for file in beside),
             file_objects=self._put(inside),
             beside_objects=self._put(beside),
@@ -234,17 +234,17 @@ class _Describing:
 
     def _put(self, files: list[BackupFile]) -> tuple[IndexObject, ...]:
         """Put files into objects, if they take too much room; those of one range side by side."""
-        drawer = self._shelf.open(FILES)
+        listed = self._meta_writer.open(FILES)
         encoded = [
             file_message(file).SerializeToString(deterministic=True)
             for file in sorted(files, key=lambda file: (file.start_key, file.cf))
         ]
-        if sum(map(len, encoded)) <= self._shelf.limit:
+        if sum(map(len, encoded)) <= self._meta_writer.limit:
             return ()
         for each in encoded:
-            drawer.add(each)
-        drawer.close()
-        return tuple(drawer.objects)
+            listed.add(each)
+        listed.close()
+        return tuple(listed.objects)
 
     def _collations(self) -> str:
         """Whether the cluster has the new collations, as the table mysql.tidb says."""

@@ -98,9 +98,9 @@ class ChainPlan:
 
     def __init__(self, chain: Chain, families: Sequence[str]) -> None:
         self._chain = chain
-        self._shelves = [_Shelf(backup.meta.files, families) for backup in chain.backups]
+        self._sorted_files = [_SortedFiles(backup.meta.files, families) for backup in chain.backups]
         self._doubts = tuple(_doubts(chain))
-        largest = max(self._shelves, key=lambda shelf: shelf.size)
+        largest = max(self._sorted_files, key=lambda of_backup: of_backup.size)
         borders = {border for keys in largest.ranges() for border in (keys.start_key, keys.end_key)}
         for usable in chain.coverage.usable:
             borders |= {border for r in usable.ranges for border in (r.start_key, r.end_key)}
@@ -111,7 +111,7 @@ class ChainPlan:
 
         In key order.
         """
-        of_files = (keys for shelf in self._shelves for keys in shelf.ranges())
+        of_files = (keys for of_backup in self._sorted_files for keys in of_backup.ranges())
         wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.whole
         for keys in wanted.ranges:
             for start, end in pairwise(self._cut(keys)):
@@ -126,10 +126,10 @@ class ChainPlan:
         chain = self._chain
         layers = tuple(
             Layer(backup.name, files)
-            for backup, shelf, usable in zip(
-                chain.backups, self._shelves, chain.coverage.usable, strict=True
+            for backup, of_backup, usable in zip(
+                chain.backups, self._sorted_files, chain.coverage.usable, strict=True
             )
-            if usable.has(keys) and (files := shelf.files_of(keys))
+            if usable.has(keys) and (files := of_backup.files_of(keys))
         )
         newest = chain.backups[-1]
         is_in_full = len(chain.backups) > 1 and not chain.coverage.usable[-2].has(keys)
@@ -145,7 +145,7 @@ class ChainPlan:
         return Segment(keys.start_key, keys.end_key, files, part)
 
 
-class _Shelf:
+class _SortedFiles:
     """One backup's files of some column families, in key order."""
 
     def __init__(self, files: Iterable[BackupFile], families: Sequence[str]) -> None:

@@ -66,16 +66,16 @@ Write = Callable[[str, bytes], None]
 """Writes an object beside backupmeta, by its name."""
 
 
-class Shelf:
+class MetaWriter:
     """Puts parts of a description into objects, once they are too large for backupmeta."""
 
     def __init__(self, write: Write, limit: int = MAX_INLINE_BYTES) -> None:
         self._write, self._limit = write, limit
         self.names: list[str] = []
 
-    def open(self, kind: str) -> Drawer:
+    def open(self, kind: str) -> MetaEntries:
         """Begin with one kind; kinds follow each other."""
-        return Drawer(self, kind)
+        return MetaEntries(self, kind)
 
     def put(self, kind: str, node: backup_pb2.MetaFile) -> IndexObject:
         """Write a node of an index; numbers go on over all kinds, as br's do."""
@@ -91,11 +91,11 @@ class Shelf:
         return self._limit
 
 
-class Drawer:
+class MetaEntries:
     """Entries of one kind: those that are not in objects are in `left`."""
 
-    def __init__(self, shelf: Shelf, kind: str) -> None:
-        self._shelf, self._kind = shelf, kind
+    def __init__(self, meta_writer: MetaWriter, kind: str) -> None:
+        self._meta_writer, self._kind = meta_writer, kind
         self._size = 0
         self.left: list[bytes] = []
         self.objects: list[IndexObject] = []
@@ -104,7 +104,7 @@ class Drawer:
         """Add an encoded message: a File or a Schema."""
         self.left.append(entry)
         self._size += len(entry)
-        if self._size > self._shelf.limit:
+        if self._size > self._meta_writer.limit:
             self._flush()
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class Drawer:
                 node.schemas.add().ParseFromString(entry)
             else:
                 node.data_files.add().ParseFromString(entry)
-        self.objects.append(self._shelf.put(self._kind, node))
+        self.objects.append(self._meta_writer.put(self._kind, node))
         self.left, self._size = [], 0
 
 
