@@ -13,7 +13,7 @@ import rocksdict
 
 from bkctl.errors import StorageError
 from bkctl.store import encrypted_view, flush, memory, memory_scan
-from bkctl.store.memory_scan import EncryptedDatabase
+from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.open_view import open_database
 from bkctl.store.source import Source, SourceOptions
 from bkctl.store.tables import Tables
