@@ -37,7 +37,7 @@ _COUNTER_ALONE = KeyRange(_COUNTER, _COUNTER + b"\0")
 _ROWS = KeyRange(table_prefix(0), table_prefix((1 << 63) - 1))
 _COUNTED = KeySet.of([KeyRange(SCHEMAS, SCHEMAS_END), _ROWS])
 OF_TIDB = KeySet.of([KeyRange(META, META_END), _ROWS])
-_BY_TIDB = "with --tidb HOST:PORT, tables come under new ids (docs/tables.md)"
+_BY_TIDB = "with --tidb HOST:PORT, tables come under new ids (docs/undo.md)"
 
 
 class TableIds(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Simulates large clusters, and prints the figures of docs/operations.md.
+"""Simulates large clusters, and prints the figures of docs/clusters.md.
 
     python -m tests.scale.simulate [--regions 1000000] [--stores 3 100 1000] [--folder DIR]
 
