@@ -55,7 +55,7 @@ class Executor(Runner, Protocol):
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
-        """See `bkctl.backup.changes.find_changes`."""
+        """Where in these ranges a store's files can have commits of the window."""
 
     def jobs_in(self, view: int) -> int:
         """How many jobs with ranges of a view can run at once, at least 1."""

@@ -21,6 +21,7 @@ from bkctl.backup.spans import keys_span
 from bkctl.backup.wait import LOCKED, joined
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.mvcc.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.archive.coverage import KeyRange, KeySet, UncoveredKeys
 from bkctl.store.families import BLOB_FAMILY
@@ -107,8 +108,6 @@ def _find_losses(
 
 
 def _as_raw(lost: Iterable[LostKeys], scope: Scope) -> Iterator[UncoveredKeys]:
-    from bkctl.mvcc.lost_keys import raw_keys_between
-
     for each in lost:
         keys = raw_keys_between(each.lower, each.upper, has_plain_keys=scope.has_plain_keys)
         if keys is not None:

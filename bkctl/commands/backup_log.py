@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.ui import log, naming
+from bkctl.ui.human import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -119,8 +120,6 @@ def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) 
 
 def _log_replicas(report: Report) -> None:
     """Say of how many regions nobody knows that this store has all that was acknowledged."""
-    from bkctl.ui.human import format_count
-
     open_ones = [each for each in report.replicas if each.replica != "complete"]
     if not open_ones:
         return

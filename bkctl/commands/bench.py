@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands import options
+from bkctl.commands.benchmark.results import parse_findings
 from bkctl.commands.output_options import Output
 from bkctl.commands.raw_options import Raw
 from bkctl.commands.region_options import RegionMapFrom
@@ -17,6 +18,7 @@ from bkctl.commands.window_options import Window
 from bkctl.errors import UsageError
 from bkctl.process.files.access import users_own_files
 from bkctl.process.files.small import read_small
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.commands.benchmark.progress import SilentWatcher
@@ -213,8 +215,6 @@ def _check_page(page: Path) -> None:
 
 
 def _load(path: Path) -> Findings:
-    from bkctl.commands.benchmark.results import parse_findings
-
     text = _read(path)
     try:
         return parse_findings(json.loads(text))
@@ -234,7 +234,6 @@ def _show(
 ) -> None:
     from bkctl.commands.benchmark.chart import draw
     from bkctl.commands.benchmark.table import print_findings, put_into
-    from bkctl.ui.output import Page, print_json
 
     with users_own_files():
         if output is not None:

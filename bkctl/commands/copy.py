@@ -14,6 +14,7 @@ from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.storage_url import typed_storage
 from bkctl.ui import log
 from bkctl.ui.outcome import Failure
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.copy.copy import CopyResult
@@ -73,7 +74,6 @@ def copy(
     from bkctl.maintain.copy.copy import plan_copy
     from bkctl.maintain.copy.plan import CopyRequest
     from bkctl.ui.copies import copy_document, print_copies
-    from bkctl.ui.output import Page, print_json
 
     request = CopyRequest(
         source=typed_storage(source),

@@ -27,7 +27,9 @@ from bkctl.commands.store_options import Dbs, SourceAccess
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError, UsageError
 from bkctl.ui import log, naming, redaction
+from bkctl.ui.exports import export_document, print_export, without_names
 from bkctl.ui.outcome import Failure
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.export.report import ExportReport
@@ -298,9 +300,6 @@ def exit_code(report: ExportReport) -> int:
 
 def tell(report: ExportReport, *, as_json: bool) -> None:
     """Say what came of an export, or would."""
-    from bkctl.ui.exports import export_document, print_export, without_names
-    from bkctl.ui.output import Page, print_json
-
     if redaction.is_on():
         report = without_names(report)
     _warn(report)

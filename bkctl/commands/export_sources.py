@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands import options
+from bkctl.commands.region_options import region_map_loader
+from bkctl.commands.window_options import check_clock
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -71,7 +73,6 @@ def stores_to_read(
     """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.commands.window_options import check_clock
     from bkctl.restore.export.place import folder_of
     from bkctl.restore.export.request import PIECE_SIZE
     from bkctl.store.layout import is_in_use
@@ -105,8 +106,6 @@ def stores_to_read(
 
 def _regions(store_id: int | None) -> RegionMapLoader:
     """The regions of the store's own records; a RocksDB that TiKV did not make has none."""
-    from bkctl.commands.region_options import region_map_loader
-
     by_store, whole = region_map_loader("store", store_id), region_map_loader("none")
 
     def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:

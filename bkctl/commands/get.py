@@ -17,6 +17,8 @@ from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_window
 from bkctl.tidb.keys import table_of
 from bkctl.ui import log, naming, redaction
+from bkctl.ui.keys import describe_key
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -92,7 +94,6 @@ def get(
     """Read a key and say what is known of it."""
     from bkctl.repository.reading import State, open_chain
     from bkctl.ui import answers
-    from bkctl.ui.output import Page, print_json
 
     if output.json and value_only:
         raise UsageError("--json and --value-only exclude each other")
@@ -150,7 +151,6 @@ def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
     Says of each table once why its rows are not shown.
     """
     from bkctl.repository.table_rows import RowReader
-    from bkctl.ui.keys import describe_key
 
     naming.use(reader.found_tables.names)
     told = set()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands import options
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.commands.repository_options import Backups
@@ -30,7 +31,6 @@ def mark(
     from bkctl.repository.archive.marks import change_marks, changed
     from bkctl.repository.catalog import open_backup, read_catalog
     from bkctl.repository.lock import of_marks, repository_lock
-    from bkctl.ui.output import Page, print_json
 
     with backups.open() as storage:
         storage.list_folders()  # or the lock would make a mistyped directory

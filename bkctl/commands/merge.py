@@ -18,7 +18,9 @@ from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import CancelledError
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_size
 from bkctl.ui.outcome import Failure
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
@@ -133,7 +135,6 @@ def _merge(
 
 def _tell(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     from bkctl.ui.json_progress import log_report
-    from bkctl.ui.output import print_json
 
     if result.chain.holes or result.chain.uncovered:
         know_tables(request.storage, result.chain.backups[-1].name, request.cipher)
@@ -199,8 +200,6 @@ def _state(result: MergeResult) -> str:
 
 
 def _print(result: MergeResult) -> None:
-    from bkctl.ui.output import Page
-
     page = Page.of_stdout()
     if result.report is not None:
         _print_report(page, result.report)
@@ -209,8 +208,6 @@ def _print(result: MergeResult) -> None:
 
 
 def _print_plan(page: Page, result: MergeResult) -> None:
-    from bkctl.ui.human import format_count, format_size
-
     chain, state = result.chain, _state(result)
     if state == "nothing":
         page.line(f"{page.bold(chain.last.name)}: is a full backup; there is nothing to merge")

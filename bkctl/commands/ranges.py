@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import Struct, structs
 
+from bkctl.backup.opening import Opened
 from bkctl.codec.tso import format_ts
 from bkctl.commands.cluster_options import Tls
 from bkctl.commands.key_options import KeysOfKeyspace
@@ -27,6 +28,7 @@ from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
 from bkctl.ui import log, naming
+from bkctl.ui.output import Rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -165,7 +167,6 @@ def _opened(
     if not opening:
         yield None
         return
-    from bkctl.backup.opening import Opened
     from bkctl.cluster.stores import open_stores
 
     def open_them() -> Stores:
@@ -319,7 +320,6 @@ def _show(shown: _Shown, window: _Window, as_json: bool, as_csv: bool) -> None:
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, Rows]]:
     """The lists of the JSON document, entries made as they are printed."""
-    from bkctl.ui.output import Rows
     from bkctl.ui.tables import raw_gaps
 
     plan = shown.plan

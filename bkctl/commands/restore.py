@@ -36,6 +36,8 @@ from bkctl.commands.table_options import Filter, table_filter
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_duration, format_size
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -71,7 +73,7 @@ with the restore, however it ends. What was restored when it failed stays, and -
 there.
 
 With --tidb as well, tables of TiDB come into a cluster in use, beside those that it has, under new
-ids and, with --rename, new names (docs/tables.md). They get their names when they are whole.
+ids and, with --rename, new names (docs/undo.md). They get their names when they are whole.
 
 \b
 Example:
@@ -244,7 +246,6 @@ def _cluster_meant(ctx: typer.Context, pd: str | None, to: Path | None) -> str |
 
 def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
     from bkctl.restore.restore import plan_restore
-    from bkctl.ui.output import Page, print_json
 
     plan = plan_restore(request)
     _warn(request, plan)
@@ -263,7 +264,6 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
 
 def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> tuple[Finding, ...]:
     from bkctl.restore.restore import restore as restore_backup
-    from bkctl.ui.output import Page, print_json
     from bkctl.ui.transfer import TransferLine
 
     line = TransferLine(progress.value)
@@ -337,8 +337,6 @@ def _document(
 
 
 def _print_result(page: Page, result: RestoreResult) -> None:
-    from bkctl.ui.human import format_count, format_duration
-
     if result.findings:
         page.line(f"{page.bold(str(result.target))}: not made, as the backup is damaged")
         _print_findings(page, result.findings)
@@ -353,8 +351,6 @@ def _print_result(page: Page, result: RestoreResult) -> None:
 
 
 def _print_plan(page: Page, plan: RestorePlan) -> None:
-    from bkctl.ui.human import format_count, format_size
-
     page.line(f"  from    {' → '.join(backup.name for backup in plan.chain)}")
     if plan.end_ts:
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")

@@ -10,6 +10,8 @@ from bkctl.commands.options import ProgressMode, option
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_duration, format_names
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.as_new import AsNewResult
@@ -27,7 +29,6 @@ def put_back(
 ) -> int:
     """Put the keys back, or only count what that would change; the exit code."""
     from bkctl.restore.as_new import put_back as put_keys_back
-    from bkctl.ui.output import Page, print_json
     from bkctl.ui.transfer import TransferLine
 
     if request.resume:
@@ -80,8 +81,6 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
 
 
 def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
-    from bkctl.ui.human import format_count, format_duration, format_names
-
     counts = result.counts
     if dry_run:
         state = "would be put back into, nothing is done"

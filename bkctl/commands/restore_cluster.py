@@ -15,7 +15,9 @@ from bkctl.commands.options import ProgressMode, option
 from bkctl.commands.restore_as_new import AsNew
 from bkctl.process import interrupts
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.outcome import Failure
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -113,7 +115,6 @@ def into_cluster(
 ) -> int:
     """Restore, or only plan it, and say what came of it; the exit code."""
     from bkctl.restore.cluster import plan_into_cluster, restore_into_cluster
-    from bkctl.ui.output import Page, print_json
     from bkctl.ui.transfer import TransferLine
 
     if dry_run:
@@ -183,8 +184,6 @@ def _sums(sums: Sums) -> dict[str, int]:
 
 
 def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_run: bool) -> None:
-    from bkctl.ui.human import format_count, format_duration, format_size
-
     plan = result.plan
     where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
     if result.findings:

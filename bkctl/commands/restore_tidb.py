@@ -17,7 +17,11 @@ from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import reason_of
+from bkctl.tidb.renames import Renames
+from bkctl.tikv.sql import SqlServer
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_duration, format_size
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster import ClusterRequest
@@ -91,9 +95,6 @@ def into_tidb(
 ) -> int:
     """Restore tables, or only plan it, and say what came of it; the exit code."""
     from bkctl.restore.into_tidb import TablesRequest, plan_tables, restore_tables
-    from bkctl.tidb.renames import Renames
-    from bkctl.tikv.sql import SqlServer
-    from bkctl.ui.output import Page, print_json
 
     what = request.what
     for name, is_given in (
@@ -151,8 +152,6 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
 
 
 def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> None:
-    from bkctl.ui.human import format_count, format_duration
-
     where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
     tables = format_count(len(result.tables), "table")
     if result.findings:
@@ -176,8 +175,6 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
 
 
 def _print_table(page: Page, each: RestoredTable) -> None:
-    from bkctl.ui.human import format_count, format_size
-
     parts = [each.new_name if each.kind == "table" else f"{each.new_name}, a {each.kind}"]
     if each.new_name != each.old_name:
         parts.append(f"from {each.old_name}")

@@ -17,6 +17,8 @@ from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
 from bkctl.tidb.keys import table_of
 from bkctl.ui import log, naming
+from bkctl.ui.keys import describe_key
+from bkctl.ui.output import Page, Rows, print_json_lists
 
 if TYPE_CHECKING:
     from bkctl.repository.archive.coverage import KeySet
@@ -109,8 +111,6 @@ class _Found:
 
 def _print(found: _Found) -> None:
     from bkctl.ui.answers import pair_line
-    from bkctl.ui.keys import describe_key
-    from bkctl.ui.output import Page
 
     page = Page.of_stdout()
     for each in found.read():
@@ -124,8 +124,6 @@ def _print(found: _Found) -> None:
 
 def _written(raw_key: bytes) -> str:
     """A key as it can be given again: by its table's name, if that is known."""
-    from bkctl.ui.keys import describe_key
-
     if naming.table_name(table_of(raw_key) or 0) is None:
         return raw_key.hex().upper()
     return shlex.quote(describe_key(raw_key))
@@ -133,7 +131,6 @@ def _written(raw_key: bytes) -> str:
 
 def _print_json(found: _Found) -> None:
     from bkctl.ui.answers import PAIR_COLUMNS, pair_rows
-    from bkctl.ui.output import Rows, print_json_lists
 
     def lists() -> Iterator[tuple[str, Rows]]:
         yield "pairs", Rows(PAIR_COLUMNS, pair_rows(found.read()))

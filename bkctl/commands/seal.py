@@ -18,6 +18,7 @@ from bkctl.commands.repository_options import Repository, WaitLock
 from bkctl.commands.watch import Watchers, watched
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.ui import log
+from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.backup.fleet.seal import SealOutcome
@@ -103,8 +104,6 @@ def _exit_code(report: Report) -> int:
 def _tell(outcome: SealOutcome, *, as_json: bool) -> None:
     report = outcome.report
     if as_json:
-        from bkctl.ui.output import print_json
-
         print_json({**report.to_json_dict(), "remedies": list(outcome.remedies)})
     else:
         _print(report)
@@ -114,7 +113,6 @@ def _tell(outcome: SealOutcome, *, as_json: bool) -> None:
 
 
 def _print(report: Report) -> None:
-    from bkctl.ui.output import Page
     from bkctl.ui.summary import print_figures, print_outcome
 
     page, counts = Page.of_stdout(), report.ranges

@@ -11,6 +11,7 @@ from bkctl.commands import page_options
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
 from bkctl.ui import naming
+from bkctl.ui.output import Page, print_json
 
 HELP = """\
 NAME is a backup's, or latest for the newest complete one. Of its SST files only the end of one is
@@ -40,7 +41,6 @@ def show(
     """Show one backup."""
     from bkctl.repository.details import inspect_backup
     from bkctl.ui import backups as pages
-    from bkctl.ui.output import Page, print_json
 
     page_options.check_page(html)
     with backups.open() as storage:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.commands.marking import Names, mark
 from bkctl.commands.output_options import Output
@@ -48,8 +49,6 @@ def tag(
     output: Output,
 ) -> None:
     """Change the tags of backups."""
-    from msgspec.structs import replace
-
     from bkctl.repository.archive.marks import Marks, check_tag
 
     if not (add or remove or set_):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from bkctl.commands.marking import Names, mark
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups, WaitLock
@@ -22,8 +24,6 @@ option: nothing was changed; 6 another run holds the repository's lock;
 
 def unpin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
     """Unpin backups."""
-    from msgspec.structs import replace
-
     mark(
         backups,
         names,

@@ -20,8 +20,12 @@ from bkctl.commands.store_options import SourceAccess
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
+from bkctl.repository.archive.names import LATEST
 from bkctl.ui import log
+from bkctl.ui.human import format_count, format_duration, format_size
+from bkctl.ui.keys import describe_key, with_names
 from bkctl.ui.outcome import Failure
+from bkctl.ui.output import Page, print_json
 from bkctl.ui.redaction import key_in_hex
 
 if TYPE_CHECKING:
@@ -135,8 +139,6 @@ def verify(
 ) -> None:
     """Verify backups and show what is wrong with them."""
     from bkctl.maintain.verify.verify import Verifier, failed_verification
-    from bkctl.repository.archive.names import LATEST
-    from bkctl.ui.output import Page, print_json
     from bkctl.ui.progress import make_listener
 
     if every and names:
@@ -268,9 +270,6 @@ def _exit_code(found: list[Verification]) -> int:
 
 
 def _print(page: Page, found: Verification) -> None:
-    from bkctl.ui.human import format_count, format_duration, format_size
-    from bkctl.ui.keys import with_names
-
     verdict = {
         "ok": "whole" if found.part_read is None else "whole as far as it was read",
         "damaged": format_count(len(found.damages), "thing") + " wrong",
@@ -300,9 +299,6 @@ def _print(page: Page, found: Verification) -> None:
 
 
 def _print_differences(page: Page, found: Verification) -> None:
-    from bkctl.ui.human import format_count
-    from bkctl.ui.keys import describe_key
-
     differences = found.differences
     if differences is None:
         return
@@ -323,8 +319,6 @@ def _print_differences(page: Page, found: Verification) -> None:
 
 def _since(since: Since) -> Iterator[str]:
     """What cannot be told of a chain any more, as the store has moved on."""
-    from bkctl.ui.human import format_count
-
     if since.changed:
         have = "has" if since.changed == 1 else "have"
         yield (

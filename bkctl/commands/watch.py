@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from bkctl.commands.endings import exit_code_of
 from bkctl.errors import BkctlError, CancelledError
+from bkctl.process.events import Listeners
 from bkctl.process.shortage import reason_of
 from bkctl.ui import log
 
@@ -56,8 +57,6 @@ class Watch:
         """What the run is to tell its events: the display, and those who count."""
         if self._metrics is None:
             return display
-        from bkctl.process.events import Listeners
-
         return Listeners(display, self._metrics)
 
     def begin(self) -> None:

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 SILENT_SECONDS = 60.0
 """A worker that shows no sign of life for so long is taken for stuck."""
 WAITING_SECONDS = 900.0
-"""The same while it waits for something that has a deadline of its own."""
+"""So long it may be silent while it waits for something that has a deadline of its own."""
 STOPPING_SECONDS = 3.0
-"""The same once all work is to stop."""
+"""So long it may be silent once all work is to stop."""
 BEAT_SECONDS = 2.0
 """How long a worker may at most wait, where it can wait in steps, before it beats again."""
 

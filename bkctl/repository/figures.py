@@ -108,7 +108,7 @@ class _Sums:
             self.stores.add(origin.store_id if origin else None)
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        """See Sink."""
+        """Objects beside backupmeta count for nothing."""
 
     def add_schema(self, entry: SchemaEntry) -> None:
         self.has_bare_database |= not entry.has_table

@@ -33,7 +33,6 @@ from bkctl.repository.retention import Policy, Verdict, judge
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.base import ObjectInfo, Storage
 
-DEFAULT_LEFTOVERS_AFTER = 7 * 86400
 _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
 _AT_WORK = 600
 

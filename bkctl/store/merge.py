@@ -199,7 +199,7 @@ def merge(pieces: Sequence[Columns]) -> Columns:
 
 
 def _sorted(pieces: Sequence[Columns]) -> Columns:
-    """See merge; by sorting all records."""
+    """Merge by sorting all records."""
     width = max(int(piece.keys.lengths.max()) for piece in pieces)
     total = sum(map(len, pieces))
     # Sorted by user key, zeros up to the width, its length, and its trailer: newer is less.
@@ -265,7 +265,7 @@ def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None
 
 
 def _put_among(many: Columns, few: Columns) -> Columns | None:
-    """See merge; by looking up where each of a few records belongs.
+    """Merge by looking up where each of a few records belongs.
 
     None where that cannot be told so: keys of several widths, several versions of one key.
     """

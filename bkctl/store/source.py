@@ -235,10 +235,6 @@ class Source:
         """
         return self._view.narrow(files)
 
-    def read_path(self, file: LiveFile) -> Path:
-        """Where a file of the view is, encrypted if it is so in the store."""
-        return self.db_dir / file.name
-
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
         """Keep a file for workers as long as the view: in memory if the store is encrypted.
 

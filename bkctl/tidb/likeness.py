@@ -12,7 +12,6 @@ from bkctl.tidb.create_table import type_of
 from bkctl.tidb.model import AUTO_INCREMENT, NOT_NULL, ON_UPDATE_NOW, PRIMARY, Column, Index, Table
 from bkctl.tidb.schemas import Document
 
-_COMPARED_FLAGS = NOT_NULL | PRIMARY
 _TOLD_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
 _OPTIONS = {
     "comment": "comment",

@@ -51,7 +51,7 @@ def scan(source: Source, db_dir: Path, start_ts: int, end_ts: int) -> list[Entry
 def collected(source: Source, file: LiveFile, deletions_count: bool) -> changes._Properties:
     """What TiKV's collector notes of a file, worked out from its records."""
     stamps, trailers = [], []
-    with FileReader(source.read_path(file)) as reader:
+    with FileReader(source.db_dir / file.name) as reader:
         sst = SstReader(reader, file.name, ingested=True)
         for block in sst.blocks():
             of_block: list[int] = []
@@ -154,7 +154,7 @@ SOUND = {
 
 def changes_with(source: Source, properties: dict[str, bytes]) -> Changes:
     """What is to be read when the one file has these properties: versions at 20 and 10."""
-    (path,) = (source.read_path(f) for f in source.live_files() if f.family == "write")
+    (path,) = (source.db_dir / f.name for f in source.live_files() if f.family == "write")
     keys = [versioned_key(b"k", ts) for ts in (20, 10)]
     records = [(internal(key), b"P\x09v\x01x") for key in keys]
     content = TableBuilder(5).build([records], properties)
@@ -217,7 +217,7 @@ def test_a_file_that_may_hide_others_stays_in_the_view(
 
 def test_a_file_whose_properties_are_damaged_is_changed(source: Source) -> None:
     changes_with(source, SOUND)
-    (path,) = (source.read_path(f) for f in source.live_files() if f.family == "write")
+    (path,) = (source.db_dir / f.name for f in source.live_files() if f.family == "write")
     content = bytearray(path.read_bytes())
     content[content.index(b"tikv.max_ts")] ^= 1
     path.write_bytes(content)

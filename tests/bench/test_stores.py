@@ -41,7 +41,7 @@ def made(kind: StoreKind, tmp_path: Path, rows: int = ROWS) -> Path:
 
 def records(path: Path, family: str) -> list[tuple[bytes, bytes]]:
     with Source(SourceOptions(path)) as source:
-        files = [source.read_path(file) for file in source.live_files() if file.family == family]
+        files = [source.db_dir / file.name for file in source.live_files() if file.family == family]
         found = []
         for file in files:
             with FileReader(file) as reader:

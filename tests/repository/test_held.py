@@ -13,7 +13,7 @@ import pytest
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.archive.backup_dir import BackupDir, list_backups
 from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.prune import DEFAULT_LEFTOVERS_AFTER, Kind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.prune import Kind, PrunePlan, carry_out, plan_prune
 from bkctl.repository.retention import Policy
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
@@ -41,7 +41,7 @@ def storages(request: pytest.FixtureRequest, endpoints: Endpoints) -> Iterator[l
 
 def plan(storage: Storage, days: int = 0) -> PrunePlan:
     now = time.time() + days * DAY
-    return plan_prune(storage, Policy(last=1), DEFAULT_LEFTOVERS_AFTER, now)
+    return plan_prune(storage, Policy(last=1), 7 * 86400, now)
 
 
 def test_what_is_kept_stays_whole_and_the_others_go(

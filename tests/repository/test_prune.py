@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from bkctl.backup.resume import check_same_settings
 from bkctl.errors import UsageError
 from bkctl.repository.archive.backup_dir import BackupDir, list_backups
-from bkctl.repository.prune import DEFAULT_LEFTOVERS_AFTER, Kind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.prune import Kind, PrunePlan, carry_out, plan_prune
 from bkctl.repository.retention import Policy
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
@@ -52,7 +52,7 @@ def local(tmp_path: Path) -> LocalStorage:
 def prune(
     storage: Storage,
     policy: Policy = LAST,
-    leftovers_after: int = DEFAULT_LEFTOVERS_AFTER,
+    leftovers_after: int = 7 * 86400,
     later: float = 0.0,
 ) -> PrunePlan:
     plan = plan_prune(storage, policy, leftovers_after, time.time() + later)

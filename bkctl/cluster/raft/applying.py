@@ -34,6 +34,7 @@ from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.store.ident import IDENT_KEY, StoreIdent, parse_store_ident
 from bkctl.store.layout import locate
+from bkctl.store.memory import memory_folder
 from bkctl.store.raft_log_mode import RaftLogMode
 
 if TYPE_CHECKING:
@@ -121,7 +122,6 @@ class Applying:
         opened: OpenFile = PlainFile
         if request.at_rest is not None:
             from bkctl.store.atrest.dictionary import AtRest
-            from bkctl.store.memory import memory_folder
 
             place = request.at_rest
             # Its warnings were given by who opened the store.
@@ -223,7 +223,7 @@ class _Read:
 
 
 def _deciding(usual: HowFar, decided: Mapping[int, int]) -> HowFar:
-    """The same, but for those regions of which all of the log is decided."""
+    """As far as `usual` says, but for those regions of which all of the log is decided."""
 
     def how_far(replica: Replica, log_position: LogPosition) -> int:
         region = replica.region

@@ -25,6 +25,7 @@ from bkctl.sst.soundness import check_sound
 from bkctl.sst.source import FileReader
 from bkctl.store.blob_logs import mark_blob_indexes
 from bkctl.store.families import BLOB_FAMILY
+from bkctl.store.merge import SEEK_CHUNK, MergedScan
 from bkctl.store.rocksdb_options import rocksdb_options
 from bkctl.store.tables import Tables, UnreadableError
 from bkctl.store.titan.manifest import FOLDER
@@ -76,8 +77,6 @@ class RocksKv:
             yield from (key for key, _ in self.records(family, start_key, end_key))
             return
         # RocksDB's iterators end at blob indexes: all is to be in SST files, which we read.
-        from bkctl.store.merge import SEEK_CHUNK, MergedScan
-
         self._write()
         tables = Tables(self._db_dir)
         try:

@@ -36,10 +36,10 @@ class SilentWatcher:
         """Nothing is open."""
 
     def begun(self, store: str, steps: int) -> None:
-        """See Watcher."""
+        """Nothing is shown."""
 
     def step(self, what: str) -> None:
-        """See Watcher."""
+        """Nothing is shown."""
 
     def told(self, note: str) -> None:
         self._notify(note)

@@ -24,7 +24,7 @@ MAX_INLINE_BYTES = 8 << 20
 """So much of a kind is in backupmeta; of more, all is in objects of about that size."""
 
 MAX_SECRET_BYTES = 256 << 20
-"""The same of a backup whose files are encrypted."""
+"""So much of a kind is in backupmeta where files are encrypted."""
 
 FILES, SCHEMAS = "datafile", "schema"
 

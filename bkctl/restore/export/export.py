@@ -47,7 +47,7 @@ class _Staying(LocalExecutor):
     """Workers that stay when all ranges are done: some may have to be done again."""
 
     def dismiss(self) -> None:
-        """See Executor."""
+        """Let none go."""
 
 
 @contextlib.contextmanager
