@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -45,6 +45,7 @@ class BackupRequest(Struct, frozen=True):
 
     `resume` takes up the unfinished backup `name`; `resume_newest` does so with the end that it was
     begun with, and without a name takes the one of the same data that was begun last, if any.
+    `compared` are options by their names that it must have been begun with.
 
     `start_by_clock` is whether its beginning was given as a time ago: then it is about that time.
 
@@ -110,6 +111,7 @@ class BackupRequest(Struct, frozen=True):
     wait_lock: float = 0.0
     start_by_clock: bool = False
     read_window: WindowReader | None = None
+    compared: Mapping[str, object] = {}
 
     def __post_init__(self) -> None:
         if self.name is not None:

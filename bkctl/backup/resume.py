@@ -34,7 +34,6 @@ from bkctl.repository.archive.report import StoreLineage
 from bkctl.repository.holder import this_process
 from bkctl.repository.summary import Claim, parse_claim, settings_in
 from bkctl.storage.base import Storage, side_by_side
-from bkctl.store.raft_log_mode import RaftLogMode
 from bkctl.store.source import Source
 
 if TYPE_CHECKING:
@@ -106,21 +105,9 @@ def settings_of(
         "sst_max_size": request.sst_max_size,
         **({_BASE: base} if base else {}),
         **({"filter": list(request.tables.texts)} if request.tables is not None else {}),
-        **_settings_of_sources(request),
+        **request.compared,
         **cipher_settings(request.cipher),
     }
-
-
-def _settings_of_sources(request: BackupRequest) -> dict[str, object]:
-    """What decides how much of the logs is in a range, where it is not the usual."""
-    source, settings = request.source, dict[str, object]()
-    if source.raft_log is not RaftLogMode.COMMITTED:
-        settings["raft-log"] = source.raft_log.value
-    if source.point_in_time:
-        settings["recovery"] = "point-in-time"
-    if request.allow_minority:
-        settings["allow-minority"] = True
-    return settings
 
 
 def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -> None:

@@ -5,7 +5,8 @@
 
     def verify(*, tls: Tls) -> None        has --ca, as tls.ca
 
-A new option is a field of a group, with its help, parser and variable; the first line of the
+A new option is a field of a group, with its help, parser and variable, and with `COMPARED` if it
+must not change while a backup is unfinished. A field may be a group, too. The first line of a
 group's docstring is what stands above its options in the help.
 """
 
@@ -14,33 +15,38 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from copy import copy
+from functools import cache
 from typing import Annotated, Any, cast, get_args, get_origin
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 from typer.models import ParameterInfo
+
+COMPARED = "compared"
+"""In an option's annotation: `--resume` and each `--part` must give what the first run gave."""
 
 
 class Group(Struct, frozen=True, kw_only=True):
-    """What some options say; each field is one, and has a default."""
+    """What some options say; each field is one or a group of them, and has a default."""
+
+    def compared(self) -> dict[str, object]:
+        """The options that are `COMPARED` and not as by default, by their names, for JSON."""
+        found: dict[str, object] = {}
+        for field in _fields(type(self)):
+            value = getattr(self, field.name)
+            if isinstance(value, Group):
+                found |= value.compared()
+            elif COMPARED in get_args(field.annotation) and value != field.default:
+                found[field.name.replace("_", "-")] = to_builtins(value)
+        return found
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:
     """The function as Typer wants it: with a parameter for each option of its groups."""
-    hints = inspect.get_annotations(function, eval_str=True)
-    groups: dict[str, type[Group]] = {}
-    parameters: list[inspect.Parameter] = []
-    for name, parameter in inspect.signature(function).parameters.items():
-        kind = hints[name]
-        if isinstance(kind, type) and issubclass(kind, Group):
-            groups[name] = kind
-            parameters += _options_of(kind)
-        else:
-            parameters.append(parameter.replace(annotation=kind, kind=parameter.KEYWORD_ONLY))
+    own = tuple(inspect.signature(function, eval_str=True).parameters.values())
+    parameters = list(_options_among(own))
 
     def command(**given: Any) -> None:
-        for name, kind in groups.items():
-            given[name] = kind(**{field: given.pop(field) for field in kind.__struct_fields__})
-        function(**given)
+        function(**_grouped(own, given))
 
     command.__name__, command.__doc__ = function.__name__, function.__doc__
     command.__module__ = function.__module__
@@ -49,17 +55,41 @@ def flattened(function: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-def _options_of(kind: type[Group]) -> Iterator[inspect.Parameter]:
+def _options_among(fields: tuple[inspect.Parameter, ...]) -> Iterator[inspect.Parameter]:
+    for field in fields:
+        if _is_group(field.annotation):
+            yield from _options_among(_fields(field.annotation))
+        else:
+            yield field.replace(kind=field.KEYWORD_ONLY)
+
+
+def _grouped(fields: tuple[inspect.Parameter, ...], given: dict[str, Any]) -> dict[str, Any]:
+    return {
+        field.name: field.annotation(**_grouped(_fields(field.annotation), given))
+        if _is_group(field.annotation)
+        else given[field.name]
+        for field in fields
+    }
+
+
+def _is_group(annotation: object) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, Group)
+
+
+@cache
+def _fields(kind: type[Group]) -> tuple[inspect.Parameter, ...]:
     # A group may go on from another, whose options keep their own heading.
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if issubclass(base, Group):
             own = inspect.get_annotations(base, eval_str=True)
             hints |= {name: _under(_title(base), hint) for name, hint in own.items()}
-    for name, default in zip(kind.__struct_fields__, kind.__struct_defaults__, strict=True):
-        yield inspect.Parameter(
+    return tuple(
+        inspect.Parameter(
             name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hints[name]
         )
+        for name, default in zip(kind.__struct_fields__, kind.__struct_defaults__, strict=True)
+    )
 
 
 def _title(kind: type[Group]) -> str:

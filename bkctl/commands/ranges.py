@@ -23,7 +23,7 @@ from bkctl.commands.region_options import (
     naming_region_map,
     region_map_loader,
 )
-from bkctl.commands.store_options import Dbs, More, SourceAccess
+from bkctl.commands.store_options import Dbs, More, SourceAccess, check_region_map
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
@@ -131,10 +131,8 @@ def ranges(
     asked = _Window(window.start, window.end, raw.raw, raw.family())
     window.check()
     opening = access.openings(db)
-    if len(opening) > 1 and choice != "store":
-        raise UsageError(
-            "the regions of several stores are those of their own records; give --region-map store"
-        )
+    if len(opening) > 1:
+        check_region_map(choice)
     secured = tls.make()
     choose = _choice_of(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):

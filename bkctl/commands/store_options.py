@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import COMPARED, Group
 from bkctl.commands.options import WorkDir, notify, option
 from bkctl.errors import UsageError
 from bkctl.store.raft_log_mode import RaftLogMode
@@ -36,6 +36,7 @@ class SourceAccess(Group, frozen=True):
             "--allow-minority",
             help="Include regions with fewer than a majority of voters available.",
         ),
+        COMPARED,
     ] = False
     raft_log: Annotated[
         RaftLogMode,
@@ -44,6 +45,7 @@ class SourceAccess(Group, frozen=True):
             help="How much raft log to apply: what is known as committed, all there is, or "
             "nothing.",
         ),
+        COMPARED,
     ] = RaftLogMode.COMMITTED
     raft_dir: Annotated[
         Path | None,
@@ -61,6 +63,7 @@ class SourceAccess(Group, frozen=True):
     recovery: Annotated[
         Recovery,
         option("--recovery", help="Refuse a damaged end of log, or take what lies before it."),
+        COMPARED,
     ] = Recovery.STRICT
     master_key: Annotated[
         Path | None,
@@ -125,6 +128,14 @@ More = Annotated[
     list[str] | None,
     typer.Argument(metavar="[PATH]...", help="More of --db: what a pattern without quotes gives."),
 ]
+
+
+def check_region_map(choice: str) -> None:
+    """Raise UsageError for a --region-map that cannot be that of several stores."""
+    if choice != "store":
+        raise UsageError(
+            "the regions of several stores are those of their own records; give --region-map store"
+        )
 
 
 def _stores_at(name: str, path: Path) -> list[Path]:
