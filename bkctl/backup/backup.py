@@ -15,7 +15,6 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 
 from msgspec import structs
 
@@ -63,7 +62,7 @@ from bkctl.backup.stored_safe_point import point_to_ask
 from bkctl.backup.workers import backup_workers
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts
-from bkctl.errors import StorageError, UsageError
+from bkctl.errors import StorageError
 from bkctl.mvcc.content import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
@@ -76,7 +75,6 @@ from bkctl.repository.archive.table_keys import keys_to_back_up
 from bkctl.repository.lock import RepositoryLock, of_store, repository_lock
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
-from bkctl.store.ident import API_NAMES, API_V2, raw_window
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
 
 _CLOCK_IS_BEHIND = (
@@ -121,7 +119,7 @@ def take_backup(
     ):
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         meant = _with_named_keys(request, opened, store_id, context)
-        scope = scope_of(meant, ident.api_version, opened.stores.path)
+        scope = meant.checked_of(ident.api_version, opened.stores.path)
         found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
         # What is proven of the stores is to be true of them as they are read.
         job = _follow(request, scope, opened.stores, storage, begun, notify)
@@ -173,19 +171,6 @@ def _limited(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
     # The backup is none of all keys, for whoever looks for such.
     window = keys.ranges[0].start_key, keys.ranges[-1].end_key
     return structs.replace(job.scope, keys=keys, start_key=window[0], end_key=window[1])
-
-
-def scope_of(scope: Scope, api_version: int, store: Path) -> Scope:
-    """What is asked for of a store with this API version, on which depends which keys there are."""
-    if scope.is_raw and api_version != API_V2 and scope.start_ts:
-        raise UsageError(
-            f"{store}: raw pairs of API {API_NAMES[api_version]} have no timestamps, so --start-ts "
-            "cannot go with them; --incremental compares them with the newest backup"
-        )
-    start_key, end_key = scope.start_key, scope.end_key
-    if scope.is_raw and api_version == API_V2:
-        start_key, end_key = raw_window(start_key, end_key)
-    return structs.replace(scope, api_version=api_version, start_key=start_key, end_key=end_key)
 
 
 @contextlib.contextmanager

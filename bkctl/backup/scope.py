@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from pathlib import Path
+
+from msgspec import Struct, structs
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.store.ident import API_V1, has_plain_keys
+from bkctl.store.ident import API_NAMES, API_V1, API_V2, has_plain_keys, raw_window
 
 
 class Scope(Struct, frozen=True):
@@ -32,6 +34,22 @@ class Scope(Struct, frozen=True):
                 f"--start-ts {self.start_ts} ({format_ts(self.start_ts)}) lies after --end-ts "
                 f"{self.end_ts} ({format_ts(self.end_ts)})"
             )
+
+    def of_version(self, api_version: int) -> Scope:
+        """What is asked for of a store with this API version, which tells what keys there are."""
+        start, end = self.start_key, self.end_key
+        if self.is_raw and api_version == API_V2:
+            start, end = raw_window(start, end)
+        return structs.replace(self, api_version=api_version, start_key=start, end_key=end)
+
+    def checked_of(self, api_version: int, store: Path) -> Scope:
+        """As `of_version`; UsageError, naming the store, where its records cannot be read so."""
+        if self.is_raw and api_version != API_V2 and self.start_ts:
+            raise UsageError(
+                f"{store}: raw pairs of API {API_NAMES[api_version]} have no timestamps, so "
+                "--start-ts cannot go with them; --incremental compares them with the newest backup"
+            )
+        return self.of_version(api_version)
 
     @property
     def kind(self) -> str:

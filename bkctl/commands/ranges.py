@@ -10,6 +10,7 @@ import typer
 from msgspec import Struct, structs
 
 from bkctl.backup.opening import Opened
+from bkctl.backup.scope import Scope
 from bkctl.codec.tso import format_ts
 from bkctl.commands.cluster_options import Tls
 from bkctl.commands.key_options import KeysOfKeyspace
@@ -27,6 +28,7 @@ from bkctl.commands.store_options import Dbs, More, SourceAccess, check_region_m
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
+from bkctl.store.ident import API_V1
 from bkctl.ui import log, naming
 from bkctl.ui.output import Rows
 
@@ -35,7 +37,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl import security
-    from bkctl.backup.opening import Opened
     from bkctl.backup.planning import Regions
     from bkctl.backup.request import WindowReader
     from bkctl.cluster.raft.replica_status import ReplicaStatus
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from bkctl.store.source import SourceOptions
     from bkctl.tidb.schemas import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
-    from bkctl.ui.output import Rows
 
     Choose = Callable[[SchemaReader], KeySet]
 
@@ -81,23 +81,6 @@ _COLUMNS = (
 )
 
 
-class _Window(Struct, frozen=True):
-    """What of the data is asked for: TSOs, or a column family of raw keys."""
-
-    start_ts: int
-    end_ts: int
-    is_raw: bool
-    family: str
-
-    def __str__(self) -> str:
-        if self.is_raw:
-            return f"raw keys of column family {self.family}"
-        until = f"{self.end_ts} ({format_ts(self.end_ts)})"
-        if self.start_ts == 0:
-            return f"full, as of {until}"
-        return f"incremental, after {self.start_ts} ({format_ts(self.start_ts)}) up to {until}"
-
-
 Pd = Annotated[
     str | None,
     option(
@@ -128,25 +111,24 @@ def ranges(
         raise UsageError("--json and --csv exclude each other; choose one")
     db = [*(db or ()), *(more or ())]
     choice = region_map or ("store" if db else required("--region-map", region_map))
-    asked = _Window(window.start, window.end, raw.raw, raw.family())
-    window.check()
-    opening = access.openings(db)
+    scope = Scope(window.end, window.start, is_raw=raw.raw, family=raw.family())
+    opening = access.openings(db, api_version=raw.api_number)
     if len(opening) > 1:
         check_region_map(choice)
     secured = tls.make()
     choose = _choice_of(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
         raise UsageError("names of tables go by the schemas in a store of TiDB; give it with --db")
-    keys_asked = (b"", b"") if keys.named else keys.window_of(pd, secured, is_raw=raw.raw)
+    if not keys.named:
+        start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
+        scope = structs.replace(scope, start_key=start_key, end_key=end_key)
     with (
         naming_region_map(choice),
-        _opened(opening, asked, choice, access.allow_minority) as opened,
+        _opened(opening, scope, choice, access.allow_minority) as opened,
     ):
-        stores = None if opened is None else opened.stores
-        mode = _mode(stores, raw)
-        shown = _make_plan(
-            choice, opened, store_id, mode.window(keys_asked), mode.plain, pd, secured
-        )
+        version = (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
+        scope = scope.of_version(version)
+        shown = _make_plan(choice, opened, store_id, scope, pd, secured)
         if opened is not None and not raw.raw and (choose or not (output.json or csv)):
             shown = _with_tables(shown, opened.stores, window.end, choose, opening[0].work_dir)
         if opened is not None and window.start and not raw.raw and not read_all:
@@ -154,12 +136,12 @@ def ranges(
 
             plan = plan_changes(shown.plan, opened.stores, window.start, window.end)
             shown = structs.replace(shown, plan=plan)
-    _show(shown, asked, output.json, csv)
+    _show(shown, scope, output.json, csv)
 
 
 @contextlib.contextmanager
 def _opened(
-    opening: list[SourceOptions], window: _Window, choice: str, allow_minority: bool
+    opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
 ) -> Iterator[Opened | None]:
     """The stores, if any are given, refused for the reasons a backup would refuse them."""
     if not opening:
@@ -170,7 +152,7 @@ def _opened(
     def open_them() -> Stores:
         stores = open_stores(opening, chooses=choice == "store", allow_minority=allow_minority)
         try:
-            stores.require(*((window.family,) if window.is_raw else ("write", "lock", "default")))
+            stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
         except BaseException:
             stores.close()
             raise
@@ -178,28 +160,6 @@ def _opened(
 
     with Opened(open_them) as opened:
         yield opened
-
-
-class _Mode(Struct, frozen=True):
-    """How keys are stored, and where raw pairs of API V2 are."""
-
-    plain: bool
-    is_limited: bool
-
-    def window(self, keys: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
-        """What of a window of raw user keys there can be records in."""
-        from bkctl.store.ident import raw_window
-
-        return raw_window(*keys) if self.is_limited else keys
-
-
-def _mode(stores: Stores | None, raw: RawOfVersion) -> _Mode:
-    from bkctl.store.ident import API_V1, API_V2, has_plain_keys
-
-    version = API_V1 if stores is None else stores.ident.api_version
-    if raw.api_number is not None:
-        version = raw.api_number
-    return _Mode(has_plain_keys(raw.raw, version), raw.raw and version == API_V2)
 
 
 class _Shown(Struct, frozen=True):
@@ -219,12 +179,11 @@ def _make_plan(
     choice: str,
     opened: Opened | None,
     asked_id: int | None,
-    keys: tuple[bytes, bytes],
-    plain: bool,
+    scope: Scope,
     pd: str | None,
     tls: security.Tls | None,
 ) -> _Shown:
-    store_id = asked_id
+    store_id, keys, plain = asked_id, (scope.start_key, scope.end_key), scope.has_plain_keys
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
     from bkctl.backup.planning import Regions, plan_regions
@@ -296,7 +255,7 @@ def _with_tables(
     return structs.replace(shown, plan=limited_to(shown.plan, keys, shown.plain))
 
 
-def _show(shown: _Shown, window: _Window, as_json: bool, as_csv: bool) -> None:
+def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
     from bkctl.ui import output, tables
 
     for mismatch in shown.refused[:_MAX_SHOWN]:
@@ -311,9 +270,18 @@ def _show(shown: _Shown, window: _Window, as_json: bool, as_csv: bool) -> None:
     else:
         page = output.Page.of_stdout()
         tables.print_plan(page, shown.plan, shown.plain, shown.chosen)
-        page.line(f"window: {window}")
+        page.line(f"window: {_in_words(scope)}")
         if shown.replica_statuses:
             page.line(tables.replicas_in_short(shown.replica_statuses))
+
+
+def _in_words(scope: Scope) -> str:
+    if scope.is_raw:
+        return f"raw keys of column family {scope.family}"
+    until = f"{scope.end_ts} ({format_ts(scope.end_ts)})"
+    if scope.start_ts == 0:
+        return f"full, as of {until}"
+    return f"incremental, after {scope.start_ts} ({format_ts(scope.start_ts)}) up to {until}"
 
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, Rows]]:

@@ -164,6 +164,22 @@ def test_a_store_knows_its_own_regions(sample_store: SampleStore) -> None:
     assert document["ranges"][0]["start_key"] == ""
 
 
+@pytest.mark.parametrize("keys", [(), ("--start-key", "t100_r40", "--end-key", "t101_r7")])
+def test_the_plan_is_the_one_that_a_backup_runs(
+    sample_store: SampleStore, tmp_path: Path, keys: tuple[str, ...]
+) -> None:
+    asked = ("--db", sample_store.path, "--region-map", sample_store.region_map, *keys, "--json")
+    planned = bkctl("ranges", *asked).document
+    run = ("--storage", tmp_path, "--resolve-locks", "--allow-gaps", "--jobs", 1)
+    report = bkctl("backup", *asked, *run).document
+    assert report["ranges"]["done"] == len(planned["ranges"]) > 0
+    assert report["skipped"] == planned["skipped"]
+    edges = [key for each in planned["ranges"] for key in (each["start_key"], each["end_key"])]
+    covered = [key for each in report["covered"] for key in (each["start_key"], each["end_key"])]
+    assert (covered[0], covered[-1]) == (edges[0], edges[-1])
+    assert set(covered) <= set(edges)
+
+
 def test_a_family_that_the_store_lacks_is_refused(sample_store: SampleStore) -> None:
     arguments = ["--db", sample_store.path, "--region-map", "none", "--raw", "--cf", "absent"]
     outcome = bkctl("ranges", *arguments)

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from bkctl.backup.backup import (
     find_start,
     keep_from_gc,
-    scope_of,
     subject_of,
 )
 from bkctl.backup.fleet.election import Waiting, hold
@@ -125,7 +124,7 @@ class Joining:
 
     def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _OwnRecords]:
         request = self._request
-        scope = scope_of(request.scope, ident.api_version, source.path)
+        scope = request.scope.checked_of(ident.api_version, source.path)
         if request.incremental and scope.has_plain_keys:
             raise UsageError(
                 "--part takes raw pairs that have no timestamps in full; leave --incremental out"

@@ -9,7 +9,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.backup.backup import scope_of
 from bkctl.backup.balance import Sizes
 from bkctl.backup.completeness import with_states
 from bkctl.backup.execute import run_plan
@@ -68,7 +67,7 @@ class StoreContents:
         """Plan it; raises what planning a backup does, and RangesFailedError for missing keys."""
         stores = opened.stores
         store_id = stores.ident.store_id if request.store_id is None else request.store_id
-        scope = scope_of(request.scope, stores.ident.api_version, stores.path)
+        scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         check_has_versions(stores, scope)
         found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
