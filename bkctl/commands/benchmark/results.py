@@ -18,17 +18,17 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Annotated, Any
 
-from msgspec import Struct
-from msgspec.structs import asdict, fields
+from msgspec import Meta, Struct
+from msgspec.structs import asdict, replace
 
+from bkctl.codec.json_struct import convert
 from bkctl.errors import UsageError
 
 BKCTL = "bkctl"
 FULL, INCREMENTAL, READ_ALL = "full", "incremental", "incremental_read_all"
 BACKUPS = (FULL, INCREMENTAL, READ_ALL)
-_T = TypeVar("_T")
 
 
 class Spread(Struct, frozen=True):
@@ -165,84 +165,49 @@ class Findings(Struct, frozen=True):
         }
 
 
-def parse_findings(document: object) -> Findings:
+class _Times(Struct, frozen=True):
+    runs: tuple[Annotated[float, Meta(gt=0)], ...]
+
+
+class _WrittenResult(Struct, frozen=True):
+    """A result as the document has it: its runs by columns."""
+
+    tool: str
+    store: str
+    backup: str
+    jobs: int
+    plain_bytes: int
+    size: int
+    peaks: Annotated[tuple[int, ...], Meta(min_length=1)]
+    wall: _Times
+    cpu: _Times
+    seconds: _Times | None = None
+    codec: str | None = None
+    kvs: int | None = None
+
+    def result(self) -> Result:
+        """Raises ValueError where that is none."""
+        if self.backup not in BACKUPS:
+            raise ValueError(f"backup {self.backup!r} is none of {', '.join(BACKUPS)}")
+        own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
+        columns = own, self.wall.runs, self.cpu.runs, self.peaks
+        if len(set(map(len, columns))) > 1:
+            raise ValueError("a result has not as many times as peaks")
+        facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
+        return Result(**facts, runs=tuple(map(Run, *columns)))
+
+
+class _Written(Struct, frozen=True):
+    results: tuple[_WrittenResult, ...]
+
+
+def parse_findings(document: Any) -> Findings:
     """Read what `to_json_dict` gave; UsageError, saying what is wrong, for anything else."""
-    top = _table(document, "the document")
-    return Findings(
-        bkctl=_get(top, "bkctl", str),
-        started_at=_get(top, "started_at", str),
-        machine={
-            name: value if isinstance(value, int) else str(value)
-            for name, value in _table(top.get("machine"), "machine").items()
-        },
-        runs=_get(top, "runs", int),
-        peers={name: str(value) for name, value in _table(top.get("peers"), "peers").items()},
-        notes=tuple(map(str, _get(top, "notes", list))),
-        stores=tuple(_store(each) for each in _get(top, "stores", list)),
-        results=tuple(_result(each) for each in _get(top, "results", list)),
-    )
-
-
-def _store(document: object) -> StoreFacts:
-    table = _table(document, "a store")
-    rows = None if table.get("rows") is None else _get(table, "rows", int)
-    return StoreFacts(
-        _get(table, "name", str), rows, _get(table, "files", int), _get(table, "size", int)
-    )
-
-
-def _result(document: object) -> Result:
-    table = _table(document, "a result")
-    peaks: list[object] = _get(table, "peaks", list)
-    own = table.get("seconds")
-    columns = {
-        "seconds": [None] * len(peaks) if own is None else _run_times(table, "seconds"),
-        "wall": _run_times(table, "wall"),
-        "cpu": _run_times(table, "cpu"),
-        "peak": [_is(peak, "peaks", int) for peak in peaks],
-    }
-    if not peaks or len({len(column) for column in columns.values()}) != 1:
-        raise UsageError("a result has not as many times as peaks, or none")
-    backup = _get(table, "backup", str)
-    if backup not in BACKUPS:
-        raise UsageError(f"backup {backup!r} is none of {', '.join(BACKUPS)}")
-    runs = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
-    return Result(
-        tool=_get(table, "tool", str),
-        store=_get(table, "store", str),
-        backup=backup,
-        codec=None if table.get("codec") is None else _get(table, "codec", str),
-        jobs=_get(table, "jobs", int),
-        kvs=None if table.get("kvs") is None else _get(table, "kvs", int),
-        plain_bytes=_get(table, "plain_bytes", int),
-        size=_get(table, "size", int),
-        runs=tuple(Run(**{field.name: run[field.name] for field in fields(Run)}) for run in runs),
-    )
-
-
-def _run_times(table: dict[str, Any], name: str) -> list[float]:
-    times = [
-        _is(each, name, (int, float)) for each in _get(_table(table.get(name), name), "runs", list)
-    ]
-    if any(time <= 0 for time in times):
-        raise UsageError(f"{name}: a time that is not above 0")
-    return times
-
-
-def _table(value: object, what: str) -> dict[str, Any]:
-    table: dict[str, Any] = _is(value, what, dict)
-    return table
-
-
-def _get(table: dict[str, Any], name: str, kind: type[_T]) -> _T:
-    value: _T = _is(table.get(name), name, kind)
-    return value
-
-
-def _is(value: object, name: str, kind: Any) -> Any:
-    if not isinstance(value, kind) or isinstance(value, bool):
-        raise UsageError(f"{name} is missing, or not what it should be")
-    return value
+    try:
+        results = tuple(each.result() for each in convert(document, _Written).results)
+        return replace(convert(document | {"results": ()}, Findings), results=results)
+    except ValueError as e:
+        raise UsageError(str(e)) from None
 
 
 def _compares(result: Result, peer: Result) -> bool:
