@@ -94,7 +94,7 @@ FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
 def find_changes_here(
     source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
-    """See FindChanges: for stores of this machine."""
+    """What can have changed in a window, for a store of this machine."""
     assert isinstance(source, Source)
     return find_changes(source, ranges, start_ts, end_ts)
 

@@ -3,7 +3,7 @@
     the end                is one that had not come yet when the store was pinned, or that only this
                            machine's clock says had: then what the store's own commits prove counts
     a store in use         has commits on their way whose timestamps are past already
-    a region               of whose voters fewer than a majority are at hand: nobody knows
+    a region               of whose voters fewer than a majority are available: nobody knows
                            whose log has entries that were not applied: what they commit is missing
                            read past its commit index: has what perhaps never was committed
 

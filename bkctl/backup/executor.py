@@ -50,7 +50,7 @@ class Executor(Runner, Protocol):
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
-        """See `bkctl.cluster.stores.open_stores`; stores that forgot files are refused, too."""
+        """Pin stores as one cluster, and apply their logs; any that forgot files is refused."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int

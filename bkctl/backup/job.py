@@ -98,7 +98,7 @@ class ReadPlan(Struct, frozen=True):
 
     `cover` is what that covers of the request, `refused` are ranges of the plan that the store is
     not to be read for, `minority` the regions of the plan of which fewer than a majority of voters
-    are at hand. With `has_schemas` it may hold TiDB's schemas, and all of them. `lost` are keys
+    are available. With `has_schemas` it may hold TiDB's schemas, and all of them. `lost` are keys
     that damage of the store cost.
     """
 

@@ -220,7 +220,7 @@ def find_refused(
     """The ranges that the stores are not to be read for, each once.
 
     Their own records say something else than the map, their raft log cannot be applied, or too few
-    of a region's voters are at hand.
+    of a region's voters are available.
     """
     if regions.chosen is not None:
         refused = regions.chosen.refused

@@ -65,7 +65,7 @@ class BackupRequest(Struct, frozen=True):
 
     `others` are more stores of the same cluster. With `chooses` the regions are those of the
     stores' own records, each read where its newest log is; regions of which fewer than a majority
-    of voters are at hand are refused, unless `allow_minority`.
+    of voters are available are refused, unless `allow_minority`.
 
     `schemas` tells br what tables of TiDB there are: None if there are any, True insists on it.
 

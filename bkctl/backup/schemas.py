@@ -111,7 +111,7 @@ def describe_tables(
     *,
     limit: int = MAX_INLINE_BYTES,
 ) -> tuple[BackupMeta, list[str]]:
-    """See `with_schemas`; gives the names of tables that are left out.
+    """Describe a backup's tables for br; gives the names of those that are left out.
 
     More than `limit` bytes of a kind go into objects beside backupmeta. If it fails, or there is
     nothing to tell of, none are left.

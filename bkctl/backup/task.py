@@ -128,7 +128,7 @@ class BackupTask(Struct, frozen=True):
 
     @property
     def reused_codec(self) -> str:
-        """See Database; empty where no SST files are written."""
+        """The codec of blocks that are taken over; empty where no SST files are written."""
         return self.compression.reused_codec
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:

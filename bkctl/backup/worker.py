@@ -235,7 +235,7 @@ class JobRun:
         return _saves.fileno()
 
     def tell(self) -> bool:
-        """See Rest: the ends of ranges whose files are all saved."""
+        """Tell the ends of ranges whose files are all saved; whether that was the last."""
         _saves.forget()
         self.tell_saved(wait=False)
         if self._saving:

@@ -110,7 +110,7 @@ class LocalExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """See Executor: workers decide them, by all views."""
+        """Workers decide locks themselves, by all views."""
         if routes is None:
             return task
         # Keys of an encrypted store are in no plain file.

@@ -1,14 +1,14 @@
 """Chooses each region's replica that has everything, as an election among its voters would.
 
 A write is acknowledged once the logs of a majority of its region's voters have it. With a majority
-of them at hand, the log with the greatest (last term, last index) has everything that was
+of them available, the log with the greatest (last term, last index) has everything that was
 acknowledged, and all that it has is decided. Logs with the same last term are beginnings of one
 another (raft's log matching): they are decided to their ends, too.
 
 Which peers vote is in the log itself. So replicas are chosen by what they are before their logs are
 applied, and again by what came of that, until nothing changes (`bkctl.cluster.stores`).
 
-A peer that was removed from its store has taken its log with it: it is not at hand. One that the
+A peer that was removed from its store has taken its log with it: it is not available. One that the
 store has not made yet has none, and is. A region that is to be merged into another takes no writes,
 but the other does once it has it: so what it has counts only if the other's log tells that it is
 not merged yet.
@@ -26,7 +26,7 @@ from bkctl.cluster.raft.replica_status import ReplicaStatus
 
 
 class Replica(Struct, frozen=True):
-    """A region's replica on the store with this number, of those at hand."""
+    """A region's replica on the store with this number, of those available."""
 
     number: int
     replica_status: ReplicaStatus
@@ -38,10 +38,10 @@ class Replica(Struct, frozen=True):
 
 
 class Choice(Struct, frozen=True):
-    """What is chosen of one region; `best` is None where no voter's log is at hand.
+    """What is chosen of one region; `best` is None where no voter's log is available.
 
-    `config` is the newest record of the region at hand. `lacking` says which voters are not at
-    hand, if those that are make no majority; `unfit` why `best` cannot be read;
+    `config` is the newest record of the region available. `lacking` says which voters are not
+    available, if those that are make no majority; `unfit` why `best` cannot be read;
     `is_troubled` is whether that is as its raft log cannot be applied.
     """
 
@@ -62,7 +62,7 @@ class Choice(Struct, frozen=True):
     def why(self) -> str:
         """Why this replica, in few words."""
         if self.best is None:
-            return "no voter's log is at hand"
+            return "no voter's log is available"
         term, index = self.best.log
         voters = len(self.config.voters)
         if voters == 1:
@@ -77,7 +77,7 @@ def choose(
 ) -> dict[int, Choice]:
     """Choose for each region that any store has a record of, but for those that were merged away.
 
-    With `allow_minority`, a replica that does not vote will do where none that votes is at hand.
+    With `allow_minority`, a replica that does not vote will do where none that votes is available.
 
     `surveys` are what each store has of its replicas, `store_ids` the stores' ids, in the same
     order.
@@ -184,7 +184,7 @@ def _choose(
 
 
 def _counts(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int) -> bool:
-    """Whether the log of a voter's peer is at hand, be it one that never had any."""
+    """Whether the log of a voter's peer is available, be it one that never had any."""
     if replica_status.trouble:
         return False
     if not replica_status.is_gone:
@@ -227,7 +227,7 @@ def _lacking(
                 else str(store_id)
                 for store_id in missing
             )
-            text = f"of its {len(voters)} voters {there} are at hand, fewer than a majority"
+            text = f"of its {len(voters)} voters {there} are available, fewer than a majority"
             return f"{text}; missing: store {names}"
     return "" if config.voters else "its record names no voters"
 
@@ -236,7 +236,7 @@ def _no_log(replicas: Sequence[Replica]) -> str:
     troubled = next((each for each in replicas if each.replica_status.trouble), None)
     if troubled is not None:
         return troubled.replica_status.trouble
-    return "no store at hand has a replica of it that votes"
+    return "no available store has a replica of it that votes"
 
 
 def _unfit(replica_status: ReplicaStatus) -> str:

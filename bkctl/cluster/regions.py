@@ -1,4 +1,4 @@
-"""The regions of the stores at hand, each with the store whose replica counts.
+"""The regions of the stores available, each with the store whose replica counts.
 
 Regions of different epochs may overlap: of those the newest has the truth (`RegionMap.build`).
 """
@@ -20,7 +20,7 @@ from bkctl.store.ident import StoreIdent
 
 
 class RecordSource(Protocol):
-    """A store whose regions' records are at hand, wherever it is itself."""
+    """A store whose regions' records are available, wherever it is itself."""
 
     @property
     def ident(self) -> StoreIdent:
@@ -40,7 +40,7 @@ class Refusal(Struct, frozen=True):
 class ClusterRegions(Struct, frozen=True):
     """The regions, by id the number of the store to read each from, and what is wrong.
 
-    Regions in `minority` have fewer than a majority of their voters at hand; they are refused
+    Regions in `minority` have fewer than a majority of their voters available; they are refused
     unless that is allowed.
     """
 
@@ -80,7 +80,7 @@ def cluster_regions(
                 refused[region_id] = Refusal(
                     NOT_LEADER,
                     f"{choice.lacking}: what is acknowledged cannot be known; give the other "
-                    "stores' --db too, or take what is at hand with --allow-minority",
+                    "stores' --db too, or take what is available with --allow-minority",
                 )
     region_map = RegionMap.build(regions, "store")
     kept = {region.id for region in region_map.regions}

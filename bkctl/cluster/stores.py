@@ -32,7 +32,7 @@ Elect = Callable[[Candidate, RaftSource], None]
 
 
 class Stores:
-    """A context manager: stores at hand, each pinned and with its raft log applied.
+    """A context manager: stores available, each pinned and with its raft log applied.
 
     `choices` tell of each region which replica counts; None where no choice was asked for, or
     where there is one store without a raft log.
@@ -45,7 +45,7 @@ class Stores:
         *,
         allow_minority: bool,
     ) -> None:
-        """With `allow_minority`, the choices are those of the newest logs at hand."""
+        """With `allow_minority`, the choices are those of the newest logs available."""
         self.choices = choices
         self._allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
@@ -137,7 +137,7 @@ class LocalStores(Stores):
     ) -> None:
         """Open them; `chooses` is whether the stores' own records say which regions there are.
 
-        With `allow_minority`, the newest log at hand decides even where fewer than a majority of
+        With `allow_minority`, the newest log available decides even where fewer than a majority of
         the voters are. With `elect`, the choice is made by that: there are no `choices` here.
         Raises UsageError for stores that do not belong together, and what RaftSource raises.
         """

@@ -49,7 +49,7 @@ Exit codes: 0 published; 1 failed; 2 bad option or unreadable input, nothing
 was started; 3 some ranges failed, nothing is published, what is finished is
 kept for --resume; 4 the same, all of them on locked keys; 6 another run backs
 up this store or holds the repository's lock, nothing was started; 7 published,
-but of some regions fewer than a majority of voters were at hand
+but with regions of which fewer than a majority of voters were available
 (--allow-minority); 8 published, but without keys that the store has lost
 (--skip-damaged); 129/130/143 interrupted.
 """

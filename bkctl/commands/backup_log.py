@@ -54,7 +54,7 @@ def log_ending(report: Report, *, salvages: bool = False) -> None:
         count = len(report.minority)
         message = (
             f"of {count:,} {'region' if count == 1 else 'regions'} fewer than a majority of voters "
-            "were at hand: what they lack of acknowledged writes, nobody knows; see minority in "
+            "were available: what they lack of acknowledged writes, nobody knows; see minority in "
             "report.json"
         )
         log.warning("minority", message, regions=count)

@@ -58,7 +58,7 @@ Exit codes: 0 exported; 1 failed; 2 bad option, unreadable input, or --to is not
 free: nothing was started; 3 some ranges failed, what is finished is kept for
 --resume; 4 the same, all of them on locked keys; 5 the backup is damaged;
 6 another run writes there; 7 of some regions fewer than a majority of voters
-were at hand (--allow-minority); 8 rows were left out (--skip-damaged);
+were available (--allow-minority); 8 rows were left out (--skip-damaged);
 129/130/143 interrupted.
 """
 _OF_BACKUPS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
@@ -326,7 +326,7 @@ def _warn(report: ExportReport) -> None:
         log.warning(
             "minority",
             f"of {count:,} {'region' if count == 1 else 'regions'} fewer than a majority of voters "
-            "were at hand: what they lack of acknowledged writes, nobody knows",
+            "were available: what they lack of acknowledged writes, nobody knows",
             regions=count,
         )
     reasons = dict.fromkeys((failure.kind, failure.message) for failure in report.failures)

@@ -34,9 +34,9 @@ twice, keys that are not those of the mode (transactional, or --raw), and keys t
 covers.
 
 With --db given more than once, the stores are one cluster: each region is shown once, with the
-store whose raft log is the newest, why, and whether a majority of its voters is at hand; below it,
-why it is refused (--allow-minority refuses none for a minority); then what is left out, and keys
-that nobody has.
+store whose raft log is the newest, why, and whether a majority of its voters is available; below
+it, why it is refused (--allow-minority refuses none for a minority); then what is left out, and
+keys that nobody has.
 
 With --db and --raft, where each region's replica stands: its state, role and epoch (conf_ver and
 version); which entry of the raft log the kv store has applied, which is known to be committed,

@@ -41,7 +41,7 @@ Example:
 Exit codes: 0 published; 1 failed; 2 no such backup, bad option; 3 something
 is missing, nothing is published; 4 the same, all of it on locked keys; 6 a
 part or another run is at work there; 7 published, but of some regions fewer
-than a majority of voters were at hand (--allow-minority of the parts);
+than a majority of voters were available (--allow-minority of the parts);
 129/130/143 interrupted.
 """
 

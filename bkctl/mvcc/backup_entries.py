@@ -88,7 +88,7 @@ class _Checker(ABC):
         self.references = References()
 
     def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
-        """See EntryChecker; after `MAX_PROBLEMS` of them nothing more is told."""
+        """After `MAX_PROBLEMS` of them nothing more is told."""
         problems: list[EntryProblem] = []
         self._check(keys, values, 0, problems)
         return problems

@@ -74,7 +74,7 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
 
 
 class _Sums:
-    """See `meta_walk.Sink`. Of a name only its hash is kept: eight bytes, as they are so many."""
+    """Adds a backupmeta up. Of a name only its hash is kept: eight bytes, as they are so many."""
 
     def __init__(self) -> None:
         self.files = self.total_kvs = self.total_bytes = self.size = self.raw_ranges = 0
@@ -85,7 +85,7 @@ class _Sums:
         self._hashes = [array("Q") for _ in range(_BUCKETS)]
 
     def is_new(self, name: str) -> bool:
-        """See Sink; that a name has come before is told by `has_twins`, in the end."""
+        """That a name has come before is told by `has_twins`, in the end."""
         number = hash(name) & 0xFFFFFFFFFFFFFFFF
         self._hashes[number % _BUCKETS].append(number)
         return True

@@ -287,7 +287,7 @@ class AzureStorage(CloudStorage):
                 raise
 
     def remove_folder(self, name: str) -> None:
-        """See Storage. Only accounts with a hierarchical namespace have any."""
+        """Only accounts with a hierarchical namespace have any."""
         folder = self._key(name)
         with self.reporting(name, "cannot be removed"):
             try:

@@ -53,7 +53,7 @@ class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
         self._take = take
 
     def send(self, request: Any, **options: Any) -> Any:
-        """See RequestsTransport. All is signed by now."""
+        """All is signed by now."""
         data = request.data
         if self._take is not None and isinstance(data, bytes) and len(data) >= _THROTTLED_FROM:
             request.data = ThrottledBody(data, self._take)

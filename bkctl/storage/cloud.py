@@ -117,7 +117,7 @@ class CloudStorage(Storage):
         return self._root + "".join(f"{part}/" for part in folder_parts(prefix))
 
     def read(self, name: str, limit: int | None = None) -> bytes:
-        """See Storage. The content is checked against the service's checksum of it."""
+        """The content is checked against the service's checksum of it."""
         stored = self._require(name)
         if limit is not None and stored.size > limit:
             what = f"has {stored.size} bytes where at most {limit} are expected"
@@ -131,7 +131,7 @@ class CloudStorage(Storage):
             raise TransientError(str(e)) from e
 
     def open(self, name: str) -> RandomReader:
-        """See Storage. The reader stays with the version that it finds now."""
+        """The reader stays with the version that it finds now."""
         return CloudReader(self, name, self._require(name))
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
@@ -297,7 +297,7 @@ class CloudStorage(Storage):
         return names if left is None else left
 
     def close(self) -> None:
-        """See Storage. Uploads that were given up are aborted."""
+        """Uploads that were given up are aborted."""
         for name in tuple(self._uploads):
             self._forget(name)
         self._disconnect()

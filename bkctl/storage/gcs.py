@@ -223,7 +223,7 @@ class GcsStorage(CloudStorage):
             raise no_lock(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """See Storage: what is there under these names is not looked up, as there is nothing."""
+        """What is there under these names is not looked up, as there is nothing."""
         names = {f"{folder}/{name}" for name in files}
         self._new_names |= names
         try:
@@ -300,7 +300,7 @@ class GcsStorage(CloudStorage):
                 raise changed(self.url, name) from None
 
     def remove_folder(self, name: str) -> None:
-        """See Storage. Only buckets with a hierarchical namespace have any."""
+        """Only buckets with a hierarchical namespace have any."""
         url = f"{self._endpoint}/storage/v1{self._bucket.path}/folders"
         inside = {"prefix": f"{self._key(name)}/"}
         with self._reporting(name, "cannot be removed"):

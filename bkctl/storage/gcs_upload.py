@@ -69,7 +69,7 @@ class Owner(Protocol):
 
 
 class SessionUpload:
-    """See cloud.Upload. `crc` is always that of the first `offset` bytes of the file."""
+    """A resumable upload. `crc` is always that of the first `offset` bytes of the file."""
 
     def __init__(self, owner: Owner, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size

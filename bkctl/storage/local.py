@@ -101,7 +101,7 @@ class LocalStorage(Storage):
         return _info(name, status) if stat.S_ISREG(status.st_mode) else None
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """See Storage. The listing is taken at the first step, not piece by piece."""
+        """The listing is taken at the first step, not piece by piece."""
         folder = folder_parts(prefix)
         with self._reporting("cannot be listed", prefix):
             # Sorted by whole names: "a-b/x" stands before "a/x", which no walk by folder gives.
@@ -169,7 +169,7 @@ class LocalStorage(Storage):
                 rename(fd, temporary, leaf)
 
     def create(self, name: str, data: bytes) -> None:
-        """See Storage. Without hard links, the object is empty for a moment before it is whole."""
+        """Without hard links, the object is empty for a moment before it is whole."""
         for _ in range(_TRIES):
             # Whoever removes the last object of a folder removes that, too, perhaps just now.
             with suppress(NotFoundError):
@@ -199,7 +199,7 @@ class LocalStorage(Storage):
         rename(fd, temporary, leaf)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """See Storage. A lock on the file, which no rename passes on, keeps callers apart."""
+        """A lock on the file, which no rename passes on, keeps callers apart."""
         check_name(name)
         *folder, leaf = name.split("/")
         with self._reporting("cannot be exchanged", name):
@@ -220,13 +220,13 @@ class LocalStorage(Storage):
             self._remove_empty(folder)
 
     def save_file(self, name: str, path: Path) -> None:
-        """See Storage. From another file system the file is copied first, then deleted."""
+        """From another file system the file is copied first, then deleted."""
         with self._publishing(name, f"cannot be saved from {path}") as (fd, leaf):
             self._sync(name, path)
             move_into(fd, leaf, path)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """See Storage: files are synced beside each other, and the folder once for all."""
+        """Files are synced beside each other, and the folder once for all."""
         names = [f"{folder}/{leaf}" for leaf in files]
         with self._publishing(names[0], f"cannot be saved in {folder}") as (fd, _):
             # A file system writes down in one go what many ask for at a time.
@@ -248,7 +248,7 @@ class LocalStorage(Storage):
                 os.close(source)
 
     def staging_dir(self, backup_name: str) -> Path:
-        """See Storage: `<root>/<backup_name>/.bkctl-staging`, for the owner's eyes only.
+        """It is `<root>/<backup_name>/.bkctl-staging`, for the owner's eyes only.
 
         What has the name is removed first, as it need not be what a run of ours left there.
         """
@@ -281,11 +281,11 @@ class LocalStorage(Storage):
             self._remove_empty(parts)
 
     def delete(self, name: str) -> None:
-        """See Storage. Folders that this leaves empty go too."""
+        """Folders that this leaves empty go too."""
         self.delete_all((name,))
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """See Storage: what is in one folder is made durable together."""
+        """What is in one folder is made durable together."""
         by_folder: dict[str, list[str]] = {}
         for name in names:
             check_name(name)

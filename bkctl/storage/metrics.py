@@ -86,10 +86,10 @@ class MetricsStorage(WrappedStorage):
             self._metrics.add([counts])
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """See Storage. The seconds are those until the listing's end."""
+        """The seconds are those until the listing's end."""
         with self._counted("list", 0, 1):
             yield from self._inner.list(prefix, after)
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """See Storage; counted as one call."""
+        """Counted as one call."""
         self.call("delete", lambda: self._inner.delete_all(names))

@@ -96,7 +96,7 @@ class RetryStorage(WrappedStorage):
                 return result
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """See Storage. A listing that is cut goes on after the last object given."""
+        """A listing that is cut goes on after the last object given."""
         tries = _Tries(self, "list")
         while True:
             try:
@@ -111,7 +111,7 @@ class RetryStorage(WrappedStorage):
                 return
 
     def create(self, name: str, data: bytes) -> None:
-        """See Storage.
+        """Create an object unless it is there.
 
         An object that is found after an attempt of ours failed without a clear answer is taken for
         ours if its content is: callers that contend for a name must write different content.
@@ -119,7 +119,7 @@ class RetryStorage(WrappedStorage):
         self._create(name, data, self._inner.create)
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """See Storage, and `create`."""
+        """Attempts that fail without a clear answer count as for `create`."""
         self._create(name, data, self._inner.create_retained)
 
     def _create(self, name: str, data: bytes, create: Callable[[str, bytes], None]) -> None:
@@ -139,7 +139,7 @@ class RetryStorage(WrappedStorage):
         self.call("create", attempt)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """See Storage.
+        """Change an object if it has the content that is expected.
 
         What is found after an attempt of ours failed without a clear answer is taken for ours if
         it is what we wanted there.
@@ -172,7 +172,7 @@ class RetryStorage(WrappedStorage):
             return False
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """See Storage: by as few requests as it takes, and what those leave one by one."""
+        """Delete by as few requests as it takes, and what those leave one by one."""
         at_once = self._inner.deletes_at_once
         if not at_once:
             super().delete_all(names)
@@ -185,7 +185,7 @@ class RetryStorage(WrappedStorage):
         super().delete_all(chain.from_iterable(left))
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """See Storage: several at a time, each tried again by itself."""
+        """Save several at a time, each tried again by itself."""
 
         def save(name: str) -> None:
             file = {name: files[name]}

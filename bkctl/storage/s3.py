@@ -406,7 +406,7 @@ class S3Storage(CloudStorage):
                     raise
 
     def discard_staging(self, backup_name: str) -> None:
-        """See Storage. Aborts the uploads that killed runs left, as their parts are paid for."""
+        """Aborts the uploads that killed runs left, as their parts are paid for."""
         if not backup_name:  # nothing is uploaded in parts there
             for mark, written in self.marks(TEMPORARY_PREFIX):
                 if time.time() - written > _DAY:

@@ -45,7 +45,7 @@ class _Finish(Struct, frozen=True):
 
 
 class StoreBuilder:
-    """See NewStore; a context manager, at whose end the helper is gone."""
+    """Makes a NewStore in a helper; a context manager, at whose end the helper is gone."""
 
     def __init__(self) -> None:
         """Start the helper; `make` says what store to make."""

@@ -70,7 +70,7 @@ class EncryptedDatabase(Database):
         return None if found is None else self._blob_files().resolve(*found)[0]
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
-        """See Database; reads the whole range."""
+        """Reads the whole range."""
         last, columns = None, self.scan_columns(family, lower, upper)
         while (read := columns.take()) is not None:
             last = read[0][len(read[0]) - 1]

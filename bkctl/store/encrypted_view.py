@@ -47,7 +47,7 @@ _PIECE = 3 * FLUSH_BUFFER // 4
 
 
 class EncryptedView(PinnedView):
-    """See PinnedView; the files of its folder are to be opened with `ViewFiles`."""
+    """The view of an encrypted store; the files of its folder are to be opened with `ViewFiles`."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class EncryptedView(PinnedView):
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """See PinnedView; raises SourceError, too, where the store's keys cannot be had."""
+        """Raises SourceError, too, where the store's keys cannot be had."""
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
         self._work_dir, self._is_cancelled = work_dir, is_cancelled
@@ -74,14 +74,14 @@ class EncryptedView(PinnedView):
         self._in_memory.clear()
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """See PinnedView; the file is in memory."""
+        """The file is in memory."""
         path = self.folder / name
         self._put(path, content)
         return path
 
     @contextmanager
     def replaying(self) -> Iterator[Path]:
-        """See PinnedView; the store's own logs are replayed here."""
+        """The store's own logs are replayed here."""
         if self.has_wal:
             self._flush()
         yield self.db_dir
@@ -165,7 +165,7 @@ class EncryptedView(PinnedView):
             )
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """See PinnedView; it is encrypted with a key of the view's own."""
+        """It is encrypted with a key of the view's own."""
         key = FileKey(self._own_cipher, new_iv())
         self.put_file(name, map(key.cipher.at(key.iv, 0).update, pieces))
         self._keys[name] = key

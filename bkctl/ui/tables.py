@@ -149,7 +149,7 @@ def print_cluster(
     minority = sum(bool(row.lacking) for row in rows)
     page.line(
         f"total: {format_count(len(rows), 'region')}, {refused:,} refused, {minority:,} without a "
-        "majority of voters at hand"
+        "majority of voters available"
     )
     _print_skipped(page, skipped)
     _print_gaps(page, [KeyRange(*(_shown_key(key, is_raw) for key in gap)) for gap in gaps])

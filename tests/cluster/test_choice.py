@@ -81,7 +81,7 @@ def test_logs_of_one_term_are_all_decided() -> None:
 def test_fewer_than_a_majority_are_told() -> None:
     choice = chosen({2: [replica_status()]})
     assert choice.lacking == (
-        "of its 3 voters 1 are at hand, fewer than a majority; missing: store 1, 3"
+        "of its 3 voters 1 are available, fewer than a majority; missing: store 1, 3"
     )
 
 
@@ -141,7 +141,7 @@ def test_a_replica_that_was_removed_has_taken_its_log_with_it() -> None:
     removed = gone(conf_ver=1)
     choice = chosen({1: [removed], 2: [removed], 3: [replica_status(version=2)]})
     assert choice.lacking == (
-        "of its 3 voters 1 are at hand, fewer than a majority; missing: "
+        "of its 3 voters 1 are available, fewer than a majority; missing: "
         "store 1 (its replica was removed), 2 (its replica was removed)"
     )
 

@@ -69,8 +69,8 @@ def test_what_has_no_majority_is_told_and_refused_unless_that_is_allowed(tmp_pat
     paths = [write_rocksdb(each) for each in two_of_five(tmp_path)]
     found = regions(paths)
     assert found.code == 0
-    assert "total: 1 region, 1 refused, 1 without a majority of voters at hand" in found.stdout
-    assert "not_leader: of its 4 voters 2 are at hand, fewer than a majority" in found.stdout
+    assert "total: 1 region, 1 refused, 1 without a majority of voters available" in found.stdout
+    assert "not_leader: of its 4 voters 2 are available, fewer than a majority" in found.stdout
     document = regions(paths, "--json", "--allow-minority").document
     (entry,) = document["regions"]
     assert (entry["store_id"], entry["majority"], document["refused"]) == (3, False, [])

@@ -43,7 +43,7 @@ def verify(repository: Path, paths: list[Path], *, allow_minority: bool = False)
 
 @pytest.mark.parametrize("seed", some(8, soak=(0, 1, 10)))
 def test_a_backup_of_several_stores_is_what_they_say(tmp_path: Path, seed: int) -> None:
-    """And of fewer of them, none differs that a majority of voters is at hand of."""
+    """And of fewer of them, none differs that a majority of voters is available of."""
     played = play(seed, tmp_path)
     first, *others = paths = [write_rocksdb(left) for left in played.lefts]
     report = backup(
@@ -130,7 +130,7 @@ def test_a_real_cluster(tmp_path: Path) -> None:
     done = real(repository, stores[2:], "--region-map", "store")
     assert (done.code, done.document["status"]) == (1, "failed")
     assert done.document["differences"]["total"] == 0
-    assert "were not compared: region 10: of its 3 voters 1 are at hand" in "\n".join(
+    assert "were not compared: region 10: of its 3 voters 1 are available" in "\n".join(
         done.document["errors"]
     )
     done = real(repository, stores[2:], "--region-map", "store", "--allow-minority")

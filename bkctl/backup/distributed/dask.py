@@ -51,7 +51,7 @@ class _Sent(Struct, eq=False):
 
 
 class DaskExecutor:
-    """See `bkctl.backup.executor.Executor`; all methods are called from one thread."""
+    """An Executor of Dask's workers; all methods are called from one thread."""
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
@@ -92,7 +92,7 @@ class DaskExecutor:
         return sum(sent.agent is agent for sent in self._sent.values())
 
     def staff(self, parts: int) -> int:
-        """See Executor; workers that follow join meanwhile."""
+        """Workers that follow join meanwhile."""
         for own in self._readers:
             if not own.first.is_live:
                 self._recruit(own)
@@ -105,7 +105,7 @@ class DaskExecutor:
         self._dispatch(own)
 
     def cancel(self) -> None:
-        """See Runner; what does not stop in time is not waited for."""
+        """What does not stop in time is not waited for."""
         self._stopped_at = time.monotonic()
         for own in self._readers:
             own.waiting.clear()
@@ -113,7 +113,7 @@ class DaskExecutor:
                 beside(agent.cancel)
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """See Runner; raises WorkerDiedError where the scheduler is lost."""
+        """Raises WorkerDiedError where the scheduler is lost."""
         events: list[PoolEvent] = []
         until = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -130,7 +130,7 @@ class DaskExecutor:
                 return events
 
     def dismiss(self) -> None:
-        """See Executor: agents end with their stores."""
+        """Agents end with their stores."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
@@ -145,7 +145,7 @@ class DaskExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """See Executor: they are decided now, as no machine has all that decides them."""
+        """Locks are decided now, as no machine has all that decides them."""
         sources = [own.first for own in self._readers]
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
         return task
@@ -158,7 +158,7 @@ class DaskExecutor:
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
-        """See Executor. UsageError where no worker has a store, or bkctl is another there."""
+        """UsageError where no worker has a store, or bkctl is another there."""
         for attempt in range(_ATTEMPTS):
             is_last = attempt == _ATTEMPTS - 1
             try:

@@ -65,7 +65,7 @@ class RemoteStores(Stores):
         self._scheduler, self.readers = scheduler, readers
 
     def close(self) -> None:
-        """See Stores: the agents end, those that are joining too."""
+        """The agents end, those that are joining too."""
         agents: list[RemoteAgent] = []
         for own in self.readers:
             own.is_over = True

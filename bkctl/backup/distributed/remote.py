@@ -111,12 +111,12 @@ class RemoteSource:
         return self.agent.ask(Store.read)
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """See Candidate; what was decided is remembered."""
+        """What was decided is remembered."""
         self._decided.append(dict(decided or {}))
         return self.agent.ask(Store.apply, self._decided[-1])
 
     def finish(self) -> None:
-        """See Candidate; the store is ready then. Raises SourceError for another store's."""
+        """The store is ready after it. Raises SourceError for another store's."""
         facts = self._facts = self.agent.ask(Store.finish)
         if facts.ident.store_id != self.agent.store:
             raise SourceError(

@@ -70,7 +70,7 @@ class Store:
         return self._replayer is not None
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        """See `bkctl.cluster.election.Candidate`; for a store that has a raft log."""
+        """Only for a store that has a raft log."""
         assert self._replayer is not None
         return self._replayer.read()
 
@@ -79,7 +79,7 @@ class Store:
         return self._replayer.apply(decided)
 
     def finish(self) -> StoreFacts:
-        """See Candidate; the store is ready then."""
+        """The store is ready after it."""
         source = self._source
         if self._replayer is not None:
             self._replayer.finish()

@@ -197,7 +197,7 @@ class _OwnRecords:
             return None
 
     def others(self) -> Sequence[State]:
-        """See Records: of those, what can be read and is of this backup."""
+        """Of what other parts recorded, what can be read and is of this backup."""
         found = []
         for store_id in self.folder.store_ids("state"):
             if store_id == self.store_id:
@@ -217,7 +217,7 @@ class _OwnRecords:
         return self.folder.signature(self.store_id)
 
     def record(self, state: State) -> None:
-        """See Records. Raises UsageError for a copy of a store that is older than another one."""
+        """Raises UsageError for a copy of a store that is older than another one."""
         if self._before is not None:
             refuse_older_copy(self._before, state, self.folder)
         self.folder.write_state(state)

@@ -1,4 +1,4 @@
-"""The election among stores that are not all at hand: by the states that their parts recorded.
+"""The election among stores that are not all available: by the states that their parts recorded.
 
 It is that of `bkctl.cluster.election`, held by files: each part applies its own log as far as what
 is recorded decides, and records what came of it. It has ended once nothing that is recorded

@@ -72,7 +72,7 @@ class State(Struct, frozen=True):
         return self.ident.store_id
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """See `bkctl.cluster.regions.RecordSource`; roles are not told."""
+        """Roles are not told."""
         for replica_status in self.replica_statuses:
             if replica_status.has_data:
                 epoch = RegionEpoch(replica_status.conf_ver, replica_status.version)

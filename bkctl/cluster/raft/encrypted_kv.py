@@ -31,7 +31,7 @@ _SEQUENCE_SIZE, _COUNT_SIZE = 8, 4
 
 
 class EncryptedKv:
-    """See `bkctl.cluster.raft.kv.KvStore`; `finish` tells the view's own process what was added."""
+    """The KvStore of an encrypted view; `finish` tells the view's own process what was added."""
 
     def __init__(self, db_dir: Path, source: Path, open_file: Callable[[Path], FileReader]) -> None:
         """Open the view; `source` is the store's own folder, for messages.
@@ -61,7 +61,7 @@ class EncryptedKv:
             self.delete(family, key)
 
     def ingest(self, family: str, path: Path, name: str) -> None:
-        """See KvStore. The file's records are put one by one."""
+        """The file's records are put one by one."""
         with self._open_file(path) as reader:
             check_sound(reader, f"import/{name}")
             for key, value in SstReader(reader, f"import/{name}").entries():
@@ -70,7 +70,7 @@ class EncryptedKv:
     def records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See KvStore. They are those of the moment in which the first is asked for."""
+        """The records are those of the moment in which the first is asked for."""
         pending = self._pending_of(family)
         if end_key == start_key + b"\0":
             found = self._get(family, start_key)

@@ -119,7 +119,7 @@ class PinnedRaftEngine:
             self._copy = None
 
     def read(self, keep_from: Mapping[int, int]) -> RaftEngineLog:
-        """See PinnedRaftLog.
+        """Read all files of the log.
 
         Of a region in `keep_from`, entries before its index are kept if they are in the batch of
         the newest one, too. Files that the running store wrote over since are opened anew: the log

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class RaftReplayer(Replayer):
-    """See Replayer; `replica_statuses` are those of the regions, once it has replayed.
+    """Replays raft logs, too; `replica_statuses` are those of the regions, once it has replayed.
 
     `place` is where the raft log is, None where there is none or it is to be ignored. One that is
     led is asked to `read`, to `apply` any number of times, and to `finish`.
@@ -54,7 +54,7 @@ class RaftReplayer(Replayer):
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
 
     def start(self, layout: StoreLayout) -> None:
-        """See Replayer; SourceError where there are two raft logs, or none at the place given."""
+        """Raises SourceError where there are two raft logs, or none at the place given."""
         self._source = layout.db_dir
         self._at_rest = None if layout.at_rest is None else layout.at_rest.place
         self._data_dir = data_dir_of(layout.db_dir)

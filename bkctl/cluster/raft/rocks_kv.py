@@ -36,7 +36,7 @@ _BATCH_RECORDS = 4096
 
 
 class RocksKv:
-    """See `bkctl.cluster.raft.kv.KvStore`; to be closed by `finish`, which makes all of it last."""
+    """A KvStore by RocksDB; to be closed by `finish`, which makes all of it last."""
 
     def __init__(self, db_dir: Path, source: Path) -> None:
         """Open the view and replay its logs; `source` is the store's own folder, for messages.
@@ -67,7 +67,7 @@ class RocksKv:
         self._write_if_full()
 
     def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
-        """See KvStore. Each key by itself: scans read blocks with range deletions slowly."""
+        """Delete each key by itself: scans read blocks with range deletions slowly."""
         for key in self._keys(family, start_key, end_key):
             self.delete(family, key)
 
@@ -94,7 +94,7 @@ class RocksKv:
             tables.close()
 
     def ingest(self, family: str, path: Path, name: str) -> None:
-        """See KvStore. The file is looked through first: RocksDB trusts in what it reads."""
+        """The file is looked through first: RocksDB trusts in what it reads."""
         with FileReader(path) as reader:
             check_sound(reader, f"import/{name}")
         self._write()
@@ -110,7 +110,7 @@ class RocksKv:
     def records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See KvStore. They are those of the moment in which the first is asked for."""
+        """The records are those of the moment in which the first is asked for."""
         self._write()
         options = ReadOptions()
         options.set_iterate_upper_bound(end_key)

@@ -114,7 +114,7 @@ class PinnedRaftRocks:
         self._view.close()
 
     def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
-        """See PinnedRaftLog. Compacted entries are gone, whatever `keep_from` asks for."""
+        """Compacted entries are gone, whatever `keep_from` asks for."""
         if self._view.has_wal:
             with self._view.replaying() as folder:
                 flush_logs(folder, self._view.source)

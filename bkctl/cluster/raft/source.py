@@ -31,7 +31,7 @@ class RaftSource(Source):
         *,
         is_led: bool = False,
     ) -> None:
-        """See Source. One that is led has its logs replayed by `replaying`, then `finish_opening`.
+        """A store that is led has its logs replayed by `replaying`, then `finish_opening`.
 
         Raises SourceError, too, where the raft log is missing, CorruptionError where it is damaged
         or another store's.

@@ -50,7 +50,7 @@ class MergeTask(BackupTask, frozen=True):
     layered: LayeredStore | None = None
 
     def note_at_hand(self, view: int) -> None:
-        """See BackupTask; that of a portion is said where its store is made."""
+        """Nothing to note: what a portion is of is said where its store is made."""
 
     def open_view(self, view: int) -> Database:
         if self.layered is None:

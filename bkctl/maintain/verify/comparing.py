@@ -216,7 +216,7 @@ def _why_none(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is_raw: 
         first, behind = (to_raw_key(key, is_raw) for key in each.keys)
         if is_before_end(start_key, behind) and is_before_end(first, end_key):
             return f"region {each.region_id}: {each.reason}"
-    return "no store at hand has a region of them"
+    return "no available store has a region of them"
 
 
 def trouble_of(part: Comparable) -> str:

@@ -267,7 +267,7 @@ class _Contents:
         self._objects.setdefault(index, []).append(found)
 
     def add_schema(self, entry: SchemaEntry) -> None:
-        """See Sink: br may have written more than is worth keeping."""
+        """Not all are kept: br may have written more than is worth it."""
         if self._schema_bytes <= MAX_INLINE_BYTES:
             self._schema_bytes += len(entry.encoded)
             self._schemas.append(entry.encoded)

@@ -27,14 +27,14 @@ cluster acknowledged of them is there, 0 where nobody can tell (`bkctl.repositor
 `complete_through` is the same of all that is restored from the backup, and 0 if any is missing.
 `lost` are those that damage of the store cost: one that lacks any is `partial`, and still published
 where that was asked for. `replicas` tell of each region that was read what is known of its replica.
-`minority` are regions of which fewer than a majority of voters were at hand: what they lack, nobody
-knows. `notes` are for people. Decided locks are those of transactions whose end the store knew:
-`commit_ts` is null if rolled back. Those `presumed` are of transactions that nobody can end any
-more, as the cluster is dead. `merged_from` names the backups that a merged one was made of, oldest
-first; the last one's backupmeta had `merged_sha256`. `lineages` and `contents` tell the next backup
-what has come into the stores since. `parts` are there where machines took a backup together: when
-each store was pinned, and what it did of the whole. `pace` is of the run that published; what runs
-before it finished is not in it. `backupmeta_sha256` (64 hex digits) is there once a backup is
+`minority` are regions of which fewer than a majority of voters were available: what they lack,
+nobody knows. `notes` are for people. Decided locks are those of transactions whose end the store
+knew: `commit_ts` is null if rolled back. Those `presumed` are of transactions that nobody can end
+any more, as the cluster is dead. `merged_from` names the backups that a merged one was made of,
+oldest first; the last one's backupmeta had `merged_sha256`. `lineages` and `contents` tell the next
+backup what has come into the stores since. `parts` are there where machines took a backup together:
+when each store was pinned, and what it did of the whole. `pace` is of the run that published; what
+runs before it finished is not in it. `backupmeta_sha256` (64 hex digits) is there once a backup is
 published: nothing else vouches for the bytes of backupmeta.
 """
 

@@ -40,7 +40,7 @@ class ChainView(Database):
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        """See Database: backups have no locks, which is all that is read so."""
+        """Backups have no locks, which is all that is read so."""
         if family != "lock":
             raise ValueError(f"records of {family} are read as columns")
         return _Nothing()
@@ -67,7 +67,7 @@ class ChainColumns(ColumnScan):
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from None
 
     def take_stored(self) -> Stored | None:
-        """See ColumnScan: backups have the values themselves."""
+        """Backups have the values themselves."""
         read = self.take()
         return None if read is None else (read[0], StoredValues(read[1]))
 
@@ -78,7 +78,7 @@ class ChainColumns(ColumnScan):
         self._rows = self._records.scan(_without_ts(key), self._end)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """See ColumnScan: they are scanned for."""
+        """None: values of backups are scanned for."""
         return None
 
 

@@ -183,7 +183,7 @@ class ParquetFile:
         return self._output.size
 
     def write(self, rows: Rows) -> None:
-        """See RowsFile; raises TooNarrowError, too."""
+        """Raises TooNarrowError, too."""
         arrays = arrays_of(rows, self._columns, self._wide)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         self._batches.append(batch)

@@ -124,7 +124,7 @@ class StoreContents:
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """See Contents; raises BkctlError where commits turn out to be newer than `now`."""
+        """Raises BkctlError where commits turn out to be newer than `now`."""
         result = run_plan(self._job, self._read, claimed, context, specify)
         if self._is_now and not result.cancelled:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)

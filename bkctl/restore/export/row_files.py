@@ -78,11 +78,11 @@ class RowFiles:
 
     @property
     def total_bytes(self) -> int:
-        """See RangeOutput: of the files, before they are compressed."""
+        """The bytes of the files, before they are compressed."""
         return self._saved_bytes + (0 if self._file is None else self._file.plain_bytes)
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """See RangeOutput; entries of what is not exported are passed over."""
+        """Entries of what is not exported are passed over."""
         for part, piece in by_part(batch):
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):

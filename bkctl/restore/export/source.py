@@ -71,7 +71,7 @@ class Contents(Protocol):
 
     @property
     def minority(self) -> tuple[int, ...]:
-        """Regions of which fewer than a majority of voters are at hand."""
+        """Regions of which fewer than a majority of voters are available."""
 
     @property
     def lost(self) -> Sequence[str]:

@@ -40,7 +40,7 @@ class ExportTask(ExportSettings, frozen=True):
         return export_raw(self, number, brange, database, saver, advance)
 
     def note_at_hand(self, view: int) -> None:
-        """See BackupTask; damaged files of backups are found without RocksDB."""
+        """Damaged files of backups are found without RocksDB."""
         if not self.chain:
             super().note_at_hand(view)
 
