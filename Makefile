@@ -77,10 +77,10 @@ GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_ser
 
 proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	$(PYTHON) -m venv $(PROTO_VENV)
-	$(PROTO_VENV)/bin/pip install --quiet 'grpcio-tools==1.76.0' 'mypy-protobuf==3.7.0'
+	$(PROTO_VENV)/bin/pip install --quiet 'grpcio-tools==1.76.0' 'mypy-protobuf==5.1.0'
 	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. bkctl/codec/proto/*.proto
 	PATH="$(CURDIR)/$(PROTO_VENV)/bin:$$PATH" $(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. \
-		--grpc_python_out=. --mypy_grpc_out=. $(GRPC_PROTOS)
+		--grpc_python_out=. --mypy_grpc_out=only_sync:. $(GRPC_PROTOS)
 	rm -rf $(PROTO_VENV)
 
 clean:

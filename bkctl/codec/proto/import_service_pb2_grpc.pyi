@@ -3,187 +3,49 @@
 isort:skip_file
 A store's service that takes SST files in."""
 
-import abc
-import bkctl.codec.proto.import_service_pb2
-import collections.abc
-import grpc
-import grpc.aio
-import sys
-import typing
+from bkctl.codec.proto import import_service_pb2 as _import_service_pb2
+from collections import abc as _abc
+import abc as _abc_1
+import grpc as _grpc
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
-else:
-    import typing_extensions
-
-_T = typing.TypeVar("_T")
-
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
-
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
-    ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ImportSSTSwitchModeType = typing_extensions.TypeVar(
-    '_ImportSSTSwitchModeType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-        bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-        bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-        bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-    ],
-)
 
-_ImportSSTUploadType = typing_extensions.TypeVar(
-    '_ImportSSTUploadType',
-    grpc.StreamUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.UploadRequest,
-        bkctl.codec.proto.import_service_pb2.UploadResponse,
-    ],
-    grpc.aio.StreamUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.UploadRequest,
-        bkctl.codec.proto.import_service_pb2.UploadResponse,
-    ],
-    default=grpc.StreamUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.UploadRequest,
-        bkctl.codec.proto.import_service_pb2.UploadResponse,
-    ],
-)
+class ImportSSTStub:
+    def __init__(self, channel: _grpc.Channel) -> None: ...
+    SwitchMode: _grpc.UnaryUnaryMultiCallable[_import_service_pb2.SwitchModeRequest, _import_service_pb2.SwitchModeResponse]
+    Upload: _grpc.StreamUnaryMultiCallable[_import_service_pb2.UploadRequest, _import_service_pb2.UploadResponse]
+    Download: _grpc.UnaryUnaryMultiCallable[_import_service_pb2.DownloadRequest, _import_service_pb2.DownloadResponse]
+    MultiIngest: _grpc.UnaryUnaryMultiCallable[_import_service_pb2.MultiIngestRequest, _import_service_pb2.IngestResponse]
 
-_ImportSSTDownloadType = typing_extensions.TypeVar(
-    '_ImportSSTDownloadType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.DownloadRequest,
-        bkctl.codec.proto.import_service_pb2.DownloadResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.DownloadRequest,
-        bkctl.codec.proto.import_service_pb2.DownloadResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.DownloadRequest,
-        bkctl.codec.proto.import_service_pb2.DownloadResponse,
-    ],
-)
-
-_ImportSSTMultiIngestType = typing_extensions.TypeVar(
-    '_ImportSSTMultiIngestType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-        bkctl.codec.proto.import_service_pb2.IngestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-        bkctl.codec.proto.import_service_pb2.IngestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-        bkctl.codec.proto.import_service_pb2.IngestResponse,
-    ],
-)
-
-class ImportSSTStub(typing.Generic[_ImportSSTSwitchModeType, _ImportSSTUploadType, _ImportSSTDownloadType, _ImportSSTMultiIngestType]):
-    @typing.overload
-    def __init__(self: ImportSSTStub[
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-            bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-        ],
-        grpc.StreamUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.UploadRequest,
-            bkctl.codec.proto.import_service_pb2.UploadResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.DownloadRequest,
-            bkctl.codec.proto.import_service_pb2.DownloadResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-            bkctl.codec.proto.import_service_pb2.IngestResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ImportSSTStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-            bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-        ],
-        grpc.aio.StreamUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.UploadRequest,
-            bkctl.codec.proto.import_service_pb2.UploadResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.DownloadRequest,
-            bkctl.codec.proto.import_service_pb2.DownloadResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-            bkctl.codec.proto.import_service_pb2.IngestResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    SwitchMode: _ImportSSTSwitchModeType
-
-    Upload: _ImportSSTUploadType
-
-    Download: _ImportSSTDownloadType
-
-    MultiIngest: _ImportSSTMultiIngestType
-
-ImportSSTAsyncStub: typing_extensions.TypeAlias = ImportSSTStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-        bkctl.codec.proto.import_service_pb2.SwitchModeResponse,
-    ],
-    grpc.aio.StreamUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.UploadRequest,
-        bkctl.codec.proto.import_service_pb2.UploadResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.DownloadRequest,
-        bkctl.codec.proto.import_service_pb2.DownloadResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-        bkctl.codec.proto.import_service_pb2.IngestResponse,
-    ],
-]
-
-class ImportSSTServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class ImportSSTServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def SwitchMode(
         self,
-        request: bkctl.codec.proto.import_service_pb2.SwitchModeRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.import_service_pb2.SwitchModeResponse, collections.abc.Awaitable[bkctl.codec.proto.import_service_pb2.SwitchModeResponse]]: ...
+        request: _import_service_pb2.SwitchModeRequest,
+        context: _grpc.ServicerContext,
+    ) -> _import_service_pb2.SwitchModeResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Upload(
         self,
-        request_iterator: _MaybeAsyncIterator[bkctl.codec.proto.import_service_pb2.UploadRequest],
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.import_service_pb2.UploadResponse, collections.abc.Awaitable[bkctl.codec.proto.import_service_pb2.UploadResponse]]: ...
+        request_iterator: _abc.Iterator[_import_service_pb2.UploadRequest],
+        context: _grpc.ServicerContext,
+    ) -> _import_service_pb2.UploadResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Download(
         self,
-        request: bkctl.codec.proto.import_service_pb2.DownloadRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.import_service_pb2.DownloadResponse, collections.abc.Awaitable[bkctl.codec.proto.import_service_pb2.DownloadResponse]]: ...
+        request: _import_service_pb2.DownloadRequest,
+        context: _grpc.ServicerContext,
+    ) -> _import_service_pb2.DownloadResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def MultiIngest(
         self,
-        request: bkctl.codec.proto.import_service_pb2.MultiIngestRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.import_service_pb2.IngestResponse, collections.abc.Awaitable[bkctl.codec.proto.import_service_pb2.IngestResponse]]: ...
+        request: _import_service_pb2.MultiIngestRequest,
+        context: _grpc.ServicerContext,
+    ) -> _import_service_pb2.IngestResponse: ...
 
-def add_ImportSSTServicer_to_server(servicer: ImportSSTServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ImportSSTServicer_to_server(servicer: ImportSSTServicer, server: _grpc.Server) -> None: ...

@@ -3,409 +3,97 @@
 isort:skip_file
 The placement driver's service: members, timestamps, stores, regions, safe points."""
 
-import abc
-import bkctl.codec.proto.pdpb_pb2
-import collections.abc
-import grpc
-import grpc.aio
-import sys
-import typing
+from bkctl.codec.proto import pdpb_pb2 as _pdpb_pb2
+from collections import abc as _abc
+import abc as _abc_1
+import grpc as _grpc
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
-else:
-    import typing_extensions
-
-_T = typing.TypeVar("_T")
-
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
-
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
-    ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PDGetMembersType = typing_extensions.TypeVar(
-    '_PDGetMembersType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-        bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-        bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-        bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-    ],
-)
 
-_PDTsoType = typing_extensions.TypeVar(
-    '_PDTsoType',
-    grpc.StreamStreamMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.TsoRequest,
-        bkctl.codec.proto.pdpb_pb2.TsoResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.TsoRequest,
-        bkctl.codec.proto.pdpb_pb2.TsoResponse,
-    ],
-    default=grpc.StreamStreamMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.TsoRequest,
-        bkctl.codec.proto.pdpb_pb2.TsoResponse,
-    ],
-)
+class PDStub:
+    def __init__(self, channel: _grpc.Channel) -> None: ...
+    GetMembers: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.GetMembersRequest, _pdpb_pb2.GetMembersResponse]
+    Tso: _grpc.StreamStreamMultiCallable[_pdpb_pb2.TsoRequest, _pdpb_pb2.TsoResponse]
+    GetAllStores: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.GetAllStoresRequest, _pdpb_pb2.GetAllStoresResponse]
+    GetRegion: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.GetRegionRequest, _pdpb_pb2.GetRegionResponse]
+    ScanRegions: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.ScanRegionsRequest, _pdpb_pb2.ScanRegionsResponse]
+    SplitRegions: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.SplitRegionsRequest, _pdpb_pb2.SplitRegionsResponse]
+    ScatterRegion: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.ScatterRegionRequest, _pdpb_pb2.ScatterRegionResponse]
+    GetOperator: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.GetOperatorRequest, _pdpb_pb2.GetOperatorResponse]
+    GetGCSafePoint: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.GetGCSafePointRequest, _pdpb_pb2.GetGCSafePointResponse]
+    UpdateServiceGCSafePoint: _grpc.UnaryUnaryMultiCallable[_pdpb_pb2.UpdateServiceGCSafePointRequest, _pdpb_pb2.UpdateServiceGCSafePointResponse]
 
-_PDGetAllStoresType = typing_extensions.TypeVar(
-    '_PDGetAllStoresType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-    ],
-)
-
-_PDGetRegionType = typing_extensions.TypeVar(
-    '_PDGetRegionType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-    ],
-)
-
-_PDScanRegionsType = typing_extensions.TypeVar(
-    '_PDScanRegionsType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-    ],
-)
-
-_PDSplitRegionsType = typing_extensions.TypeVar(
-    '_PDSplitRegionsType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-    ],
-)
-
-_PDScatterRegionType = typing_extensions.TypeVar(
-    '_PDScatterRegionType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-    ],
-)
-
-_PDGetOperatorType = typing_extensions.TypeVar(
-    '_PDGetOperatorType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-        bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-        bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-        bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-    ],
-)
-
-_PDGetGCSafePointType = typing_extensions.TypeVar(
-    '_PDGetGCSafePointType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-    ],
-)
-
-_PDUpdateServiceGCSafePointType = typing_extensions.TypeVar(
-    '_PDUpdateServiceGCSafePointType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-    ],
-)
-
-class PDStub(typing.Generic[_PDGetMembersType, _PDTsoType, _PDGetAllStoresType, _PDGetRegionType, _PDScanRegionsType, _PDSplitRegionsType, _PDScatterRegionType, _PDGetOperatorType, _PDGetGCSafePointType, _PDUpdateServiceGCSafePointType]):
-    @typing.overload
-    def __init__(self: PDStub[
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-            bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-        ],
-        grpc.StreamStreamMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.TsoRequest,
-            bkctl.codec.proto.pdpb_pb2.TsoResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-            bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-            bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-            bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-            bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-            bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-            bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-            bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-            bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PDStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-            bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-        ],
-        grpc.aio.StreamStreamMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.TsoRequest,
-            bkctl.codec.proto.pdpb_pb2.TsoResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-            bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-            bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-            bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-            bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-            bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-            bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-            bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-            bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetMembers: _PDGetMembersType
-
-    Tso: _PDTsoType
-
-    GetAllStores: _PDGetAllStoresType
-
-    GetRegion: _PDGetRegionType
-
-    ScanRegions: _PDScanRegionsType
-
-    SplitRegions: _PDSplitRegionsType
-
-    ScatterRegion: _PDScatterRegionType
-
-    GetOperator: _PDGetOperatorType
-
-    GetGCSafePoint: _PDGetGCSafePointType
-
-    UpdateServiceGCSafePoint: _PDUpdateServiceGCSafePointType
-
-PDAsyncStub: typing_extensions.TypeAlias = PDStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-        bkctl.codec.proto.pdpb_pb2.GetMembersResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.TsoRequest,
-        bkctl.codec.proto.pdpb_pb2.TsoResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-        bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.GetRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-        bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-        bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-        bkctl.codec.proto.pdpb_pb2.GetOperatorResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-        bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse,
-    ],
-]
-
-class PDServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class PDServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def GetMembers(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.GetMembersRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.GetMembersResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.GetMembersResponse]]: ...
+        request: _pdpb_pb2.GetMembersRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.GetMembersResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Tso(
         self,
-        request_iterator: _MaybeAsyncIterator[bkctl.codec.proto.pdpb_pb2.TsoRequest],
-        context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[bkctl.codec.proto.pdpb_pb2.TsoResponse], collections.abc.AsyncIterator[bkctl.codec.proto.pdpb_pb2.TsoResponse]]: ...
+        request_iterator: _abc.Iterator[_pdpb_pb2.TsoRequest],
+        context: _grpc.ServicerContext,
+    ) -> _abc.Iterator[_pdpb_pb2.TsoResponse]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetAllStores(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.GetAllStoresRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.GetAllStoresResponse]]: ...
+        request: _pdpb_pb2.GetAllStoresRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.GetAllStoresResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetRegion(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.GetRegionRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.GetRegionResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.GetRegionResponse]]: ...
+        request: _pdpb_pb2.GetRegionRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.GetRegionResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ScanRegions(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.ScanRegionsRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.ScanRegionsResponse]]: ...
+        request: _pdpb_pb2.ScanRegionsRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.ScanRegionsResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SplitRegions(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.SplitRegionsRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.SplitRegionsResponse]]: ...
+        request: _pdpb_pb2.SplitRegionsRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.SplitRegionsResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ScatterRegion(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.ScatterRegionRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.ScatterRegionResponse]]: ...
+        request: _pdpb_pb2.ScatterRegionRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.ScatterRegionResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetOperator(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.GetOperatorRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.GetOperatorResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.GetOperatorResponse]]: ...
+        request: _pdpb_pb2.GetOperatorRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.GetOperatorResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetGCSafePoint(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.GetGCSafePointRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.GetGCSafePointResponse]]: ...
+        request: _pdpb_pb2.GetGCSafePointRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.GetGCSafePointResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def UpdateServiceGCSafePoint(
         self,
-        request: bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse, collections.abc.Awaitable[bkctl.codec.proto.pdpb_pb2.UpdateServiceGCSafePointResponse]]: ...
+        request: _pdpb_pb2.UpdateServiceGCSafePointRequest,
+        context: _grpc.ServicerContext,
+    ) -> _pdpb_pb2.UpdateServiceGCSafePointResponse: ...
 
-def add_PDServicer_to_server(servicer: PDServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PDServicer_to_server(servicer: PDServicer, server: _grpc.Server) -> None: ...

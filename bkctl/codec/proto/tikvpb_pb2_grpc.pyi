@@ -3,631 +3,145 @@
 isort:skip_file
 A store's service for reads and for transactions."""
 
-import abc
-import bkctl.codec.proto.kvrpcpb_pb2
-import collections.abc
-import grpc
-import grpc.aio
-import sys
-import typing
+from bkctl.codec.proto import kvrpcpb_pb2 as _kvrpcpb_pb2
+from collections import abc as _abc
+import abc as _abc_1
+import grpc as _grpc
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
-else:
-    import typing_extensions
-
-_T = typing.TypeVar("_T")
-
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
-
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
-    ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_TikvKvGetType = typing_extensions.TypeVar(
-    '_TikvKvGetType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-    ],
-)
 
-_TikvKvScanType = typing_extensions.TypeVar(
-    '_TikvKvScanType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-    ],
-)
+class TikvStub:
+    def __init__(self, channel: _grpc.Channel) -> None: ...
+    KvGet: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.GetRequest, _kvrpcpb_pb2.GetResponse]
+    KvScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanRequest, _kvrpcpb_pb2.ScanResponse]
+    KvScanLock: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanLockRequest, _kvrpcpb_pb2.ScanLockResponse]
+    KvCheckTxnStatus: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CheckTxnStatusRequest, _kvrpcpb_pb2.CheckTxnStatusResponse]
+    KvCheckSecondaryLocks: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CheckSecondaryLocksRequest, _kvrpcpb_pb2.CheckSecondaryLocksResponse]
+    KvResolveLock: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ResolveLockRequest, _kvrpcpb_pb2.ResolveLockResponse]
+    KVPessimisticRollback: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.PessimisticRollbackRequest, _kvrpcpb_pb2.PessimisticRollbackResponse]
+    KvPrewrite: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.PrewriteRequest, _kvrpcpb_pb2.PrewriteResponse]
+    KvCommit: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CommitRequest, _kvrpcpb_pb2.CommitResponse]
+    KvBatchRollback: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.BatchRollbackRequest, _kvrpcpb_pb2.BatchRollbackResponse]
+    RawBatchPut: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawBatchPutRequest, _kvrpcpb_pb2.RawBatchPutResponse]
+    RawBatchDelete: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawBatchDeleteRequest, _kvrpcpb_pb2.RawBatchDeleteResponse]
+    RawScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawScanRequest, _kvrpcpb_pb2.RawScanResponse]
+    RawChecksum: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.RawChecksumRequest, _kvrpcpb_pb2.RawChecksumResponse]
+    SplitRegion: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.SplitRegionRequest, _kvrpcpb_pb2.SplitRegionResponse]
+    ReadIndex: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ReadIndexRequest, _kvrpcpb_pb2.ReadIndexResponse]
 
-_TikvKvScanLockType = typing_extensions.TypeVar(
-    '_TikvKvScanLockType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-    ],
-)
-
-_TikvKvCheckTxnStatusType = typing_extensions.TypeVar(
-    '_TikvKvCheckTxnStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-    ],
-)
-
-_TikvKvCheckSecondaryLocksType = typing_extensions.TypeVar(
-    '_TikvKvCheckSecondaryLocksType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-    ],
-)
-
-_TikvKvResolveLockType = typing_extensions.TypeVar(
-    '_TikvKvResolveLockType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-    ],
-)
-
-_TikvKVPessimisticRollbackType = typing_extensions.TypeVar(
-    '_TikvKVPessimisticRollbackType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-    ],
-)
-
-_TikvKvPrewriteType = typing_extensions.TypeVar(
-    '_TikvKvPrewriteType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-    ],
-)
-
-_TikvKvCommitType = typing_extensions.TypeVar(
-    '_TikvKvCommitType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-    ],
-)
-
-_TikvKvBatchRollbackType = typing_extensions.TypeVar(
-    '_TikvKvBatchRollbackType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-    ],
-)
-
-_TikvRawBatchPutType = typing_extensions.TypeVar(
-    '_TikvRawBatchPutType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-    ],
-)
-
-_TikvRawBatchDeleteType = typing_extensions.TypeVar(
-    '_TikvRawBatchDeleteType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-    ],
-)
-
-_TikvRawScanType = typing_extensions.TypeVar(
-    '_TikvRawScanType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-    ],
-)
-
-_TikvRawChecksumType = typing_extensions.TypeVar(
-    '_TikvRawChecksumType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-    ],
-)
-
-_TikvSplitRegionType = typing_extensions.TypeVar(
-    '_TikvSplitRegionType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-    ],
-)
-
-_TikvReadIndexType = typing_extensions.TypeVar(
-    '_TikvReadIndexType',
-    grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-    ],
-)
-
-class TikvStub(typing.Generic[_TikvKvGetType, _TikvKvScanType, _TikvKvScanLockType, _TikvKvCheckTxnStatusType, _TikvKvCheckSecondaryLocksType, _TikvKvResolveLockType, _TikvKVPessimisticRollbackType, _TikvKvPrewriteType, _TikvKvCommitType, _TikvKvBatchRollbackType, _TikvRawBatchPutType, _TikvRawBatchDeleteType, _TikvRawScanType, _TikvRawChecksumType, _TikvSplitRegionType, _TikvReadIndexType]):
-    @typing.overload
-    def __init__(self: TikvStub[
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: TikvStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-            bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    KvGet: _TikvKvGetType
-
-    KvScan: _TikvKvScanType
-
-    KvScanLock: _TikvKvScanLockType
-
-    KvCheckTxnStatus: _TikvKvCheckTxnStatusType
-
-    KvCheckSecondaryLocks: _TikvKvCheckSecondaryLocksType
-
-    KvResolveLock: _TikvKvResolveLockType
-
-    KVPessimisticRollback: _TikvKVPessimisticRollbackType
-
-    KvPrewrite: _TikvKvPrewriteType
-
-    KvCommit: _TikvKvCommitType
-
-    KvBatchRollback: _TikvKvBatchRollbackType
-
-    RawBatchPut: _TikvRawBatchPutType
-
-    RawBatchDelete: _TikvRawBatchDeleteType
-
-    RawScan: _TikvRawScanType
-
-    RawChecksum: _TikvRawChecksumType
-
-    SplitRegion: _TikvSplitRegionType
-
-    ReadIndex: _TikvReadIndexType
-
-TikvAsyncStub: typing_extensions.TypeAlias = TikvStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.GetResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.CommitResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-        bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse,
-    ],
-]
-
-class TikvServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class TikvServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def KvGet(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.GetRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.GetResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.GetResponse]]: ...
+        request: _kvrpcpb_pb2.GetRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.GetResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvScan(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.ScanRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.ScanResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.ScanResponse]]: ...
+        request: _kvrpcpb_pb2.ScanRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.ScanResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvScanLock(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.ScanLockRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.ScanLockResponse]]: ...
+        request: _kvrpcpb_pb2.ScanLockRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.ScanLockResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvCheckTxnStatus(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.CheckTxnStatusResponse]]: ...
+        request: _kvrpcpb_pb2.CheckTxnStatusRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.CheckTxnStatusResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvCheckSecondaryLocks(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.CheckSecondaryLocksResponse]]: ...
+        request: _kvrpcpb_pb2.CheckSecondaryLocksRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.CheckSecondaryLocksResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvResolveLock(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.ResolveLockRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.ResolveLockResponse]]: ...
+        request: _kvrpcpb_pb2.ResolveLockRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.ResolveLockResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KVPessimisticRollback(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.PessimisticRollbackResponse]]: ...
+        request: _kvrpcpb_pb2.PessimisticRollbackRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.PessimisticRollbackResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvPrewrite(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.PrewriteRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.PrewriteResponse]]: ...
+        request: _kvrpcpb_pb2.PrewriteRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.PrewriteResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvCommit(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.CommitRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.CommitResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.CommitResponse]]: ...
+        request: _kvrpcpb_pb2.CommitRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.CommitResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def KvBatchRollback(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.BatchRollbackResponse]]: ...
+        request: _kvrpcpb_pb2.BatchRollbackRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.BatchRollbackResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RawBatchPut(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.RawBatchPutResponse]]: ...
+        request: _kvrpcpb_pb2.RawBatchPutRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.RawBatchPutResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RawBatchDelete(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.RawBatchDeleteResponse]]: ...
+        request: _kvrpcpb_pb2.RawBatchDeleteRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.RawBatchDeleteResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RawScan(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.RawScanRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.RawScanResponse]]: ...
+        request: _kvrpcpb_pb2.RawScanRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.RawScanResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RawChecksum(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.RawChecksumRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.RawChecksumResponse]]: ...
+        request: _kvrpcpb_pb2.RawChecksumRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.RawChecksumResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SplitRegion(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.SplitRegionRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.SplitRegionResponse]]: ...
+        request: _kvrpcpb_pb2.SplitRegionRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.SplitRegionResponse: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReadIndex(
         self,
-        request: bkctl.codec.proto.kvrpcpb_pb2.ReadIndexRequest,
-        context: _ServicerContext,
-    ) -> typing.Union[bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse, collections.abc.Awaitable[bkctl.codec.proto.kvrpcpb_pb2.ReadIndexResponse]]: ...
+        request: _kvrpcpb_pb2.ReadIndexRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.ReadIndexResponse: ...
 
-def add_TikvServicer_to_server(servicer: TikvServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_TikvServicer_to_server(servicer: TikvServicer, server: _grpc.Server) -> None: ...
