@@ -63,7 +63,7 @@ def s3_server() -> Iterator[str]:
     if importlib.util.find_spec("moto") is None or importlib.util.find_spec("flask") is None:
         pytest.skip("moto[server] is not installed")
     port = free_port()
-    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
+    command = [sys.executable, str(Path(__file__).with_name("s3_server.py")), str(port)]
     with running(command, port) as endpoint:
         _request("PUT", f"{endpoint}/bucket", b"")
         yield endpoint
