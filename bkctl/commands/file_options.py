@@ -21,7 +21,7 @@ class SstFiles(Group, frozen=True):
     ] = "zstd"
     compression_level: Annotated[
         int | None,
-        option("--compression-level", metavar="N", help="The codec's level; default: its own."),
+        option("--compression-level", metavar="N", help="The codec's level; default: the fastest."),
     ] = None
     recompress: Annotated[
         bool,

@@ -37,9 +37,8 @@ FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2
-# Its usual level, with tables that fit a block and the processor's first cache: a fifth faster,
-# for a hundredth in size.
-_ZSTD_USUAL = zstandard.ZstdCompressionParameters(compression_level=3, hash_log=12, chain_log=12)
+# On blocks of rows it is a quarter to a half faster than level 3, and within 5 % in size.
+_ZSTD_LEVEL = 1
 # Records are laid out in blocks once there are so many bytes of them: 32 blocks and up.
 _FLUSH_BYTES = 1 << 20
 # So many are told one by one in less time than all at once.
@@ -55,9 +54,7 @@ _Placed = tuple[int, bytes, bytes, bytes]
 def _compressor(codec: str, level: int | None) -> tuple[int, Compress]:
     """The compression type, and what makes a payload (without the plain size before it)."""
     if codec == "zstd":
-        if level is None:
-            return ZSTD, zstandard.ZstdCompressor(compression_params=_ZSTD_USUAL).compress
-        return ZSTD, zstandard.ZstdCompressor(level=level).compress
+        return ZSTD, zstandard.ZstdCompressor(level=level or _ZSTD_LEVEL).compress
     if codec == "lz4" and level is None:
         return LZ4, lambda plain: lz4.block.compress(plain, store_size=False)
     if codec == "lz4":
@@ -73,7 +70,7 @@ class TableBuilder:
     """Takes records in key order and gives the file's bytes, piece by piece."""
 
     def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
-        """`codec` is one of `zstd`, `lz4`, `snappy`, `none`; `level` None is its default.
+        """`codec` is one of `zstd`, `lz4`, `snappy`, `none`; `level` None is its fastest.
 
         Blocks that were made with `reused_codec`, by RocksDB's name, are taken over.
         """

@@ -41,7 +41,7 @@ _aside = Threads(1, thread_name_prefix="output")
 
 
 class Compression(Struct, frozen=True):
-    """A codec and its level; `level` None is the codec's own default.
+    """A codec and its level; `level` None is the fastest.
 
     Blocks that are compressed with the codec already stay as they are, unless there is a level, or
     `recompress`.
