@@ -18,13 +18,20 @@ _I64 = npt.NDArray[np.int64]
 class StoredBlock(Struct, frozen=True, gc=False):
     """A data block with its compression type, and its crc32c, as files of format 2 to 5 have it.
 
-    `codec` is the compression that its file was made with, by RocksDB's name for it. The block may
-    be uncompressed for all that: where the codec was of no use.
+    It lies at `[start, stop)` of a `buffer`, mostly with those around it. `codec` is the
+    compression that its file was made with, by RocksDB's name for it. The block may be uncompressed
+    for all that: where the codec was of no use.
     """
 
     codec: str
-    content: bytes
-    checksum: bytes
+    buffer: memoryview
+    start: int
+    stop: int
+
+    @property
+    def view(self) -> memoryview:
+        """Its bytes."""
+        return self.buffer[self.start : self.stop]
 
 
 class StoredBlocks(Struct, frozen=True):

@@ -37,7 +37,7 @@ class ChecksumType(IntEnum):
 def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) -> int:
     """The 32-bit number stored for `content` (payload and type byte), before any modifier."""
     if checksum_type is ChecksumType.CRC32C:
-        return masked_crc32c(content if isinstance(content, bytes) else bytes(content))
+        return masked_crc32c(content)
     if checksum_type is ChecksumType.XXH3:
         if not content:
             return 0

@@ -14,8 +14,9 @@ from bkctl.codec.strings import I64, U64, ByteStrings, gather
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
+from bkctl.sst.plain_blocks import PADDING, PlainBlocks
 from bkctl.sst.unfold import Suffixes, unfold_all, unfold_chosen
-from bkctl.sst.walk import PADDING, find_entries, find_runs, varints
+from bkctl.sst.walk import find_entries, find_runs, varints
 
 MAX_KEY_SIZE = PADDING
 _MAX_UNFOLDED = 64 << 20
@@ -52,17 +53,15 @@ class Columns(Struct):
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
 
-def decode_blocks(blocks: Sequence[bytes], wanted: Suffixes | None = None) -> Columns:
+def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Columns:
     """Read plain data blocks, which must follow each other in their file, as columns.
 
     Records that are not `wanted` may be left out. Raises CorruptionError where lengths do
     not fit, and for what RocksDB never makes though it could be read: keys over 4 KiB, runs of over
     1,024 entries, blocks without entries.
     """
-    padding = bytes(PADDING)
-    data = np.frombuffer(b"".join((padding, *blocks, padding)), np.uint8)
-    sizes = np.fromiter(map(len, blocks), np.int64, len(blocks))
-    entries = find_entries(data, *find_runs(data, sizes))
+    data = blocks.data
+    entries = find_entries(data, *find_runs(blocks))
     width = int(entries.key_lengths.max())
     if width > MAX_KEY_SIZE or width * entries.shared.size > _MAX_UNFOLDED:
         raise CorruptionError(f"keys of {width} bytes, or too many of them in a block")
@@ -86,10 +85,9 @@ def decode_blocks(blocks: Sequence[bytes], wanted: Suffixes | None = None) -> Co
     return columns
 
 
-def row_counts(columns: Columns, blocks: Sequence[bytes]) -> I64:
-    """How many of the records that `decode_blocks` made of `blocks` came from each."""
-    sizes = np.fromiter(map(len, blocks), np.int64, len(blocks))
-    starts = PADDING + np.cumsum(sizes) - sizes
+def row_counts(columns: Columns, sizes: Sequence[int]) -> I64:
+    """How many of the records that `decode_blocks` made of blocks of these sizes came from each."""
+    starts = np.cumsum([PADDING, *sizes[:-1]])
     # Values, even empty ones, lie in their blocks, which have something behind them.
     firsts = np.searchsorted(columns.values.starts, starts)
     return np.diff(firsts, append=len(columns))
@@ -100,10 +98,10 @@ def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64
 
     None for any other block: `index_entries` reads those, one entry at a time, and tells damage.
     """
-    padding = bytes(PADDING)
-    data = np.frombuffer(b"".join((padding, block, padding)), np.uint8)
+    plain = PlainBlocks.of([block])
+    data = plain.data
     try:
-        pos, stops = find_runs(data, np.array([len(block)]))
+        pos, stops = find_runs(plain)
         shared, pos = varints(data, pos)
         lengths, pos = varints(data, pos)
         if not delta_values:

@@ -15,9 +15,12 @@ Source: RocksDB's util/compression.h.
 from __future__ import annotations
 
 import bz2
+import struct
 import zlib
+from collections.abc import Sequence
 from functools import cached_property
 
+import cramjam
 import lz4.block
 import snappy
 import zstandard
@@ -25,6 +28,8 @@ import zstandard
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.process.shortage import starved
+from bkctl.sst.format import BLOCK_TRAILER_SIZE
+from bkctl.sst.plain_blocks import PlainBlocks
 
 NONE = 0
 SNAPPY = 1
@@ -51,6 +56,12 @@ _LZ4_OLD_HEADER = 8
 _MAX_VARINT = 10
 # The first format whose payloads say their plain size in front, as a varint.
 _SIZED_FORMAT = 2
+_USUAL = frozenset({LZ4, LZ4HC, ZSTD})
+# The most that a varint of three bytes can say.
+_MAX_USUAL = (1 << 21) - 1
+_TRAILER = BLOCK_TRAILER_SIZE
+_U32 = struct.Struct("<I")
+_lz4_into = cramjam.lz4.decompress_block_into
 _FAILURES = (
     zstandard.ZstdError,
     lz4.block.LZ4BlockError,
@@ -107,28 +118,54 @@ class Decompressor:
             raise CorruptionError(f"the {name} block declares {size} bytes and holds {len(plain)}")
         return plain
 
-    def decompress_block(self, content: bytes, limit: int) -> bytes:
-        """As `decompress`, of a payload with its compression type behind it.
+    def decompress_blocks(
+        self, stored: Sequence[memoryview], plain_bytes: int, limit: int
+    ) -> PlainBlocks:
+        """Decompress blocks, each with its trailer, until they come to `plain_bytes`.
 
-        Nearly all blocks are of lz4 or zstd, and of 128 bytes to 2 MiB: those take few steps.
+        Each is held to what `decompress` holds it to. Nearly all are of lz4 or zstd, and of 128
+        bytes to 2 MiB: those are decompressed to their places, in few steps.
         """
-        codec, view = content[-1], memoryview(content)
-        if self._sized and len(content) > 3 and content[0] >= 0x80:
-            size, start = content[0] - 0x80 + (content[1] << 7), 2
+        sizes: list[int] = []
+        # Of each block the stream and its codec, or the plain block.
+        bodies: list[tuple[int, bytes | memoryview]] = []
+        most = min(limit, _MAX_USUAL) if self._sized and not self._dictionary else -1
+        for block in stored:
+            codec, size, start = block[-_TRAILER], block[0] - 0x80 + (block[1] << 7), 2
             if size >= 1 << 14:
-                size, start = size + (content[2] - 1 << 14), 3
-            if size < 1 << 21 and size <= limit:
-                plain: bytes | None = None
-                try:
-                    if codec == LZ4:
-                        plain = lz4.block.decompress(view[start:-1], size, False, self._dictionary)
-                    elif codec == ZSTD:
-                        plain = self._run_zstd(view[start:-1], size)
-                except _FAILURES:
-                    pass  # the long way says what is wrong
-                if plain is not None and len(plain) == size:
-                    return plain
-        return self.decompress(codec, view[:-1], limit)
+                size, start = size + (block[2] - 1 << 14), 3
+            if codec in _USUAL and block[0] >= 0x80 and size <= most:
+                bodies.append((codec, block[start:-_TRAILER]))
+            else:
+                payload = block[:-_TRAILER]
+                made = payload if codec == NONE else self.decompress(codec, payload, limit)
+                size = len(made)
+                bodies.append((NONE, made))
+            sizes.append(size)
+            plain_bytes -= size
+            if plain_bytes <= 0:
+                break
+        plain = PlainBlocks.empty(sizes)
+        for block, (codec, body), place in zip(stored, bodies, plain, strict=False):
+            if not self._put(codec, body, place):
+                place[:] = self.decompress(codec, block[:-_TRAILER], limit)
+        return plain
+
+    def _put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
+        """Decompress a stream to its place, which it has to fill; whether that went well."""
+        size = len(place)
+        try:
+            if codec == ZSTD:
+                place[:] = self._run_zstd(body, size)
+            elif codec == NONE:
+                place[:] = body
+            else:
+                # The library would take a stream with its size before it, too, as RocksDB does not.
+                is_bare = _U32.unpack_from(body)[0] != size
+                return is_bare and _lz4_into(body, place, size) == size
+        except (*_FAILURES, struct.error, cramjam.DecompressionError):
+            return False  # the long way says what is wrong
+        return True
 
     def _declared(
         self, codec: int, payload: bytes | memoryview

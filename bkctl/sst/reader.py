@@ -7,11 +7,12 @@ the block it was found in. `format`, `index`, `blocks` and `properties` show the
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
-from bkctl.codec.crc32c import stored_crc32c
+from bkctl.codec.crc32c import masked_crc32c, stored_crc32c
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import data_entries, meta_entries
@@ -34,6 +35,7 @@ from bkctl.sst.format import (
     parse_footer,
 )
 from bkctl.sst.index import TWO_LEVEL, WITH_FIRST_KEY, IndexEntry, IndexShape, index_entries
+from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.properties import TableProperties, parse_properties, without_global_seqno
 from bkctl.sst.source import CachedReader, FileReader, RandomReader
 
@@ -47,6 +49,7 @@ DICTIONARY = "rocksdb.compression_dict"
 _SMALL_INDEX = 1 << 10
 # From this format on, what is compressed says its plain size in the same way.
 _SIZED_FORMAT = 2
+_u32_at = struct.Struct("<I").unpack_from
 
 
 class SstReader:
@@ -154,54 +157,62 @@ class SstReader:
         handles: Sequence[BlockHandle],
         plain_bytes: int,
         stored: list[StoredBlock | None] | None = None,
-    ) -> list[bytes]:
+    ) -> PlainBlocks:
         """Return data blocks that follow each other in the file, as `read_block` does.
 
-        The file is read up to the last one's end in few reads. The list ends early, but never
-        before its first block, once it holds `plain_bytes`. To `stored` each is added as it is,
-        None where other files cannot have it so.
+        The file is read in few reads. The blocks end early, but never before the first, once they
+        come to `plain_bytes`, as they are stored or plain. To `stored` each is added as it is, None
+        where other files cannot have it so.
         """
         codec = "" if stored is None else self._common_codec
-        decompress = self._data_codec.decompress_block
-        plain: list[bytes] = []
+        checked = self._checked(handles, plain_bytes, codec)
         try:
-            for content, checksum in self._checked(handles):
-                block = decompress(content, MAX_BLOCK_SIZE)
-                plain.append(block)
-                if stored is not None:
-                    # The last byte has marks of what not every reader knows, as a hash index.
-                    is_common = codec and block[-1:] == b"\0"
-                    stored.append(StoredBlock(codec, content, checksum) if is_common else None)
-                plain_bytes -= len(block)
-                if plain_bytes <= 0:
-                    break
+            plain = self._data_codec.decompress_blocks(
+                [block.view for block in checked], plain_bytes, MAX_BLOCK_SIZE
+            )
         except CorruptionError:
-            with located(self.name, handles[len(plain)].offset):
-                raise
+            for handle in handles[: len(checked)]:
+                self.read_block(handle)  # which says where
+            raise
+        if stored is not None:
+            # The last byte has marks of what not every reader knows, as a hash index.
+            stored += [
+                block if codec and content and not content[-1] else None
+                for block, content in zip(checked, plain, strict=False)
+            ]
         return plain
 
-    def _checked(self, handles: Sequence[BlockHandle]) -> Iterator[tuple[bytes, bytes]]:
-        """Yield sound blocks as stored, the compression type behind each, and their crc32c."""
-        footer, ahead_to = self.footer, handles[-1].end
+    def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
+        """Sound blocks as they are stored, with crc32c; the first that come to `most` bytes."""
+        footer, ahead_to = self.footer, min(handles[-1].end, handles[0].offset + most)
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
-        is_usual = is_plain_crc and ahead_to <= footer.offset
-        read, read_at = b"", 0
+        is_usual = is_plain_crc and handles[-1].end <= footer.offset
+        checked = []
+        read, read_at = memoryview(b""), 0
         for handle in handles:
+            size = handle.size + BLOCK_TRAILER_SIZE
+            is_sound = False
             if is_usual and handle.size <= MAX_BLOCK_SIZE:
-                start, size = handle.offset - read_at, handle.size + BLOCK_TRAILER_SIZE
+                start = handle.offset - read_at
                 if start < 0 or start + size > len(read):
                     read_at, start = handle.offset, 0
                     ahead = min(CachedReader.AHEAD, ahead_to - read_at)
-                    read = self._bytes.read(read_at, max(size, ahead))
+                    with located(self.name, read_at):
+                        read = memoryview(self._bytes.read(read_at, max(size, ahead)))
                 end = start + size - 4
-                content = read[start:end]
-                checksum = stored_crc32c(content)
-                if checksum == read[end : end + 4]:
-                    yield content, checksum
-                    continue
-            # Another kind of checksum, or whatever is wrong.
-            content = bytes(self._stored(handle, ahead_to))
-            yield content, stored_crc32c(content)
+                is_sound = masked_crc32c(read[start:end]) == _u32_at(read, end)[0]
+            if is_sound:
+                checked.append(StoredBlock(codec, read, start, start + size))
+            else:
+                # Another kind of checksum, or whatever is wrong.
+                with located(self.name, handle.offset):
+                    content = self._stored(handle, ahead_to)
+                whole = memoryview(b"".join((content, stored_crc32c(content))))
+                checked.append(StoredBlock(codec, whole, 0, size))
+            most -= size
+            if most <= 0:
+                break
+        return checked
 
     def forget(self) -> None:
         """Give up what was read ahead; what is read next is fetched anew."""
@@ -351,20 +362,19 @@ class SstReader:
                 f"a block of {handle.size} bytes is over the limit of {MAX_BLOCK_SIZE}"
             )
         raw = self._bytes.read(handle.offset, handle.size + BLOCK_TRAILER_SIZE, ahead_to)
-        # One copy for all uses: the checksum's functions take whole bytes only.
-        content = raw[:-4]
+        content = memoryview(raw)[:-4]
         stored = int.from_bytes(raw[-4:], "little")
         computed = self._checksum(content, handle.offset)
         if changed and computed != stored:
-            plain = without_global_seqno(content[:-1])
+            plain = without_global_seqno(bytes(content[:-1]))
             computed = self._checksum(plain + content[-1:], handle.offset)
         if computed != stored:
             raise CorruptionError(
                 f"the block's checksum is {stored:08x}, its content gives {computed:08x}"
             )
-        return memoryview(content)
+        return content
 
-    def _checksum(self, content: bytes, offset: int) -> int:
+    def _checksum(self, content: bytes | memoryview, offset: int) -> int:
         footer = self.footer
         plain = stored_checksum(footer.checksum_type, content)
         return (plain + context_modifier(footer.base_context, offset)) & 0xFFFFFFFF

@@ -286,8 +286,7 @@ class SstCheck:
             return 0
         if not _is_usual(columns):
             return 0
-        counts = row_counts(columns, blocks).tolist()
-        del blocks  # the columns have all that is in them
+        counts = row_counts(columns, blocks.sizes).tolist()
         keys, values = columns.keys, columns.values
         self._count(len(columns), int(keys.lengths.sum()), int(values.lengths.sum()))
         stop = 0

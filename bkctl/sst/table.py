@@ -21,7 +21,8 @@ import numpy as np
 import snappy
 import zstandard
 
-from bkctl.codec.crc32c import stored_crc32c
+from bkctl.codec.crc32c import masked_crc32c
+from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
@@ -43,12 +44,17 @@ _ZSTD_LEVEL = 1
 _FLUSH_BYTES = 1 << 20
 # So many are told one by one in less time than all at once.
 _FEW_BLOCKS = 64
+# More stretches of a file than that are put together before they are written.
+_FEW_PIECES = 16
+_MAX_VARINT = 5
+_put_u32 = struct.Struct("<I").pack_into
 _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", ZSTD: "ZSTD"}
 _UNKNOWN_FAMILY = (1 << 31) - 1
 
 Compress = Callable[[memoryview], bytes]
-_Placed = tuple[int, bytes, bytes, bytes]
-"""A block: the number of its last record among those at hand, its key, content and checksum."""
+_Placed = tuple[int, bytes, StoredBlock]
+"""A block: the number of its last record among those at hand, that record's key, and its bytes."""
+Piece = bytes | memoryview
 
 
 def _compressor(codec: str, level: int | None) -> tuple[int, Compress]:
@@ -74,7 +80,7 @@ class TableBuilder:
 
         Blocks that were made with `reused_codec`, by RocksDB's name, are taken over.
         """
-        self._written: list[bytes] = []
+        self._written: list[Piece] = []
         self._type, self._compress = _compressor(codec, level)
         self._reused_codec = reused_codec
         self._pending: list[Rows] = []
@@ -90,7 +96,7 @@ class TableBuilder:
         """The size of all keys and values so far."""
         return self._key_bytes + self._value_bytes
 
-    def add(self, keys: ByteStrings, values: ByteStrings) -> list[bytes]:
+    def add(self, keys: ByteStrings, values: ByteStrings) -> list[Piece]:
         """Append records; returns what is to be written now.
 
         Raises CorruptionError, here or later, when keys do not ascend; in a block that is taken
@@ -115,7 +121,7 @@ class TableBuilder:
             self._pending[-1].values = self._pending[-1].values.compact()
         return self._taken()
 
-    def finish(self, noted: Mapping[str, bytes]) -> list[bytes]:
+    def finish(self, noted: Mapping[str, bytes]) -> list[Piece]:
         """Return the rest of the file: what is left, and all that stands behind the data.
 
         `noted` are properties to have beside RocksDB's own.
@@ -131,7 +137,7 @@ class TableBuilder:
         self._written.append(encode_footer(FORMAT_VERSION, _CHECKSUM, metaindex, index))
         return self._taken()
 
-    def _taken(self) -> list[bytes]:
+    def _taken(self) -> list[Piece]:
         written, self._written = self._written, []
         return written
 
@@ -153,16 +159,16 @@ class TableBuilder:
         blocks: list[_Placed] = []
         for first, behind, last_key, block in whole:
             is_loose[first:behind] = False
-            blocks.append((behind - 1, last_key, block.content, block.checksum))
+            blocks.append((behind - 1, last_key, block))
         loose = np.flatnonzero(is_loose)
         if len(loose):
             blocks += self._made(pieces, loose)
             blocks.sort(key=itemgetter(0))
-        self._last_keys += [key for _, key, _, _ in blocks]
-        self._sizes += [len(content) - 1 for _, _, content, _ in blocks]
-        written = b"".join([piece for block in blocks for piece in block[2:]])
-        self._offset += len(written)
-        self._written.append(written)
+        self._last_keys += [key for _, key, _ in blocks]
+        self._sizes += [block.stop - block.start - BLOCK_TRAILER_SIZE for _, _, block in blocks]
+        written = _stretches(block for _, _, block in blocks)
+        self._offset += sum(map(len, written))
+        self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
 
     def _made(self, pieces: Sequence[Rows], index: I64) -> Iterator[_Placed]:
         """Blocks of the records at ascending positions, each of records that follow each other."""
@@ -174,9 +180,8 @@ class TableBuilder:
         plain = blocks.data.data
         last_rows = index[blocks.last_rows].tolist()
         last_keys = keys.take(blocks.last_rows).tolist()
-        places = pairwise(blocks.bounds)
-        for row, key, (start, stop) in zip(last_rows, last_keys, places, strict=True):
-            yield row, key, *self._stored(plain[start:stop], self._type)
+        stored = self._stored([plain[a:b] for a, b in pairwise(blocks.bounds)], self._type)
+        return zip(last_rows, last_keys, stored, strict=True)
 
     def _index(self) -> bytes:
         """The index block of all data blocks, which stand one behind the other."""
@@ -192,22 +197,30 @@ class TableBuilder:
         )
 
     def _add_block(self, plain: bytes, compression: int = NONE) -> BlockHandle:
-        content, checksum = self._stored(memoryview(plain), compression)
-        handle = BlockHandle(self._offset, len(content) - 1)
+        (block,) = self._stored([memoryview(plain)], compression)
+        handle = BlockHandle(self._offset, block.stop - BLOCK_TRAILER_SIZE)
         self._offset = handle.end
-        self._written += (content, checksum)
+        self._written.append(block.view)
         return handle
 
-    def _stored(self, plain: memoryview, compression: int) -> tuple[bytes, bytes]:
-        """A block as the file has it, and its checksum: compressed if that saves an eighth."""
-        content = b""
-        if compression != NONE:
-            payload = self._compress(plain)
-            if len(payload) < len(plain) - len(plain) // 8:
-                size = b"" if compression == SNAPPY else _uvarint(len(plain))
-                content = b"".join((size, payload, bytes((compression,))))
-        content = content or bytes(plain) + bytes([NONE])
-        return content, stored_crc32c(content)
+    def _stored(self, blocks: Sequence[memoryview], compression: int) -> list[StoredBlock]:
+        """Blocks as the file has them, in one buffer: each compressed if that saves an eighth."""
+        room = sum(map(len, blocks)) + (BLOCK_TRAILER_SIZE + _MAX_VARINT) * len(blocks)
+        buffer, stop, stored = np.empty(room, np.uint8).data, 0, []
+        for plain in blocks:
+            start, size = stop, len(plain)
+            payload = plain if compression == NONE else self._compress(plain)
+            kind = compression if len(payload) < size - size // 8 else NONE
+            head = b"" if kind in (NONE, SNAPPY) else _uvarint(size)
+            at = start + len(head)
+            end = at + (size if kind == NONE else len(payload))
+            buffer[start:at] = head
+            buffer[at:end] = plain if kind == NONE else payload
+            buffer[end] = kind
+            _put_u32(buffer, end + 1, masked_crc32c(buffer[start : end + 1]))
+            stop = end + BLOCK_TRAILER_SIZE
+            stored.append(StoredBlock("", buffer, start, stop))
+        return stored
 
     def _properties(
         self, data_size: int, index_size: int, noted: Mapping[str, bytes]
@@ -252,6 +265,19 @@ _FIXED_PROPERTIES = {
     EXTERNAL_VERSION.encode(): struct.pack("<I", _EXTERNAL_FILE_VERSION),
     GLOBAL_SEQNO.encode(): struct.pack("<Q", 0),
 }
+
+
+def _stretches(blocks: Iterable[StoredBlock]) -> list[Piece]:
+    """The bytes of blocks; in one piece those that lie one behind the other."""
+    pieces: list[Piece] = []
+    buffer, start, stop = None, 0, 0
+    for block in blocks:
+        if block.buffer is not buffer or block.start != stop:
+            if buffer is not None:
+                pieces.append(buffer[start:stop])
+            buffer, start = block.buffer, block.start
+        stop = block.stop
+    return pieces if buffer is None else [*pieces, buffer[start:stop]]
 
 
 def _taken(pieces: Iterable[Rows], index: I64) -> list[Rows]:

@@ -16,9 +16,8 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, U32, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
+from bkctl.sst.plain_blocks import PADDING, PlainBlocks
 
-# Zeros around the blocks, so that reading a key's width at once stays inside the buffer.
-PADDING = 4096
 _MAX_RUN = 1024
 _FEW_CELLS = 1 << 16
 _HASH_INDEX_BIT = 1 << 31
@@ -68,11 +67,9 @@ class Entries(Struct):
         return cells
 
 
-def find_runs(data: U8, sizes: I64) -> tuple[I64, I64]:
-    """Where each run of entries starts and stops, from the restart arrays of all blocks.
-
-    `data` holds the blocks, one behind the other, with `PADDING` zeros around them.
-    """
+def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
+    """Where each run of entries starts and stops, from the restart arrays of all blocks."""
+    data, sizes = blocks.data, np.array(blocks.sizes, np.int64)
     u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
     ends = PADDING + np.cumsum(sizes)
     starts = ends - sizes

@@ -23,7 +23,7 @@ from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
 from bkctl.process.threads import Threads
-from bkctl.sst.table import TableBuilder
+from bkctl.sst.table import Piece, TableBuilder
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -160,7 +160,7 @@ class SstWriter:
         self._file.close()
         self.path.unlink(missing_ok=True)
 
-    def _append(self, pieces: list[bytes]) -> None:
+    def _append(self, pieces: list[Piece]) -> None:
         if not pieces:
             return
         self._wait()
@@ -175,7 +175,7 @@ class SstWriter:
         if pending is not None:
             heartbeat.result_of(pending)
 
-    def _put(self, pieces: list[bytes]) -> None:
+    def _put(self, pieces: list[Piece]) -> None:
         if self._encrypt is not None:
             pieces = [self._encrypt(b"".join(pieces))]
         for content in pieces:

@@ -38,6 +38,7 @@ from azure.storage.blob import (
     StandardBlobTier,
 )
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError, UsageError
 from bkctl.storage.azblob_client import open_container
 from bkctl.storage.azblob_upload import BlockUpload
@@ -45,7 +46,6 @@ from bkctl.storage.base import Storage, already_exists, changed, failure, not_fo
 from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
 from bkctl.storage.cloud_options import check_options
 from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
-from bkctl.storage.file_part import crc32c
 from bkctl.storage.retention import COMPLIANCE, KEPT, Retention
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import StorageSpec

@@ -18,9 +18,10 @@ from typing import Any, BinaryIO, Protocol
 from azure.core.exceptions import HttpResponseError
 from azure.storage.blob import BlobBlock, BlobClient
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.storage.base import failure
 from bkctl.storage.cloud import UploadLostError
-from bkctl.storage.file_part import FilePart, crc32c
+from bkctl.storage.file_part import FilePart
 
 _WHAT = "cannot be uploaded"
 

@@ -6,8 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
-import google_crc32c
-
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 
 BLOCK = 256 << 10
@@ -16,11 +15,6 @@ _READ_SIZE = 1 << 20
 
 Problem = Callable[[OSError | None], StorageError]
 """Builds the error of a file that cannot be read, or (None) that became shorter."""
-
-
-def crc32c(data: bytes, before: int = 0) -> int:
-    """Compute the CRC-32C of bytes, continuing that of the bytes `before`."""
-    return int(google_crc32c.extend(before, data))
 
 
 class FilePart:

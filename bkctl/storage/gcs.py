@@ -33,12 +33,12 @@ from google.auth.exceptions import GoogleAuthError, TransportError
 from google.cloud import storage
 from google.cloud.storage.exceptions import DataCorruption
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
 from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
 from bkctl.storage.cloud_options import ca_option, check_options, endpoint_option, timeouts_option
 from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
-from bkctl.storage.file_part import crc32c
 from bkctl.storage.gcs_client import Adapter, open_session
 from bkctl.storage.gcs_upload import CHUNK_MULTIPLE, Session, SessionUpload
 from bkctl.storage.retention import COMPLIANCE, KEPT, Retention

@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.codec.stream import CHUNK, ByteStream, ReadAt, read_bytes
 from bkctl.errors import CorruptionError
 from bkctl.storage.base import RandomReader, Storage, failure
@@ -87,9 +88,7 @@ class _Checked:
     def read_at(self, offset: int, length: int) -> bytes:
         data = self._reader.read_at(offset, length)
         if self._reader.crc32c is not None and offset == self._summed:
-            import google_crc32c
-
-            self._crc32c = int(google_crc32c.extend(self._crc32c, data))
+            self._crc32c = crc32c(data, self._crc32c)
             self._summed += len(data)
         return data
 

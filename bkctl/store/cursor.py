@@ -108,11 +108,10 @@ class Cursor:
         is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
         blocks = table.read(self._block, self._planned, most, stored if is_reused else None)
-        size = sum(map(len, blocks))
-        self._ratio = size / table.stored_bytes(self._block, self._block + len(blocks))
+        self._ratio = blocks.size / table.stored_bytes(self._block, self._block + len(blocks))
         self._block += len(blocks)
         self._planned, self._stored_bytes = self._block, 0
-        self.size += size
+        self.size += blocks.size
         self.stretches.append(Stretch(blocks, table.sequence, stored or [None] * len(blocks)))
 
     def decode_to(self, first: Position, last: Position) -> None:
@@ -153,7 +152,7 @@ def _decode(cursors: Sequence[Cursor], suffixes: Suffixes | None) -> Columns | N
         return None
     stops = np.array([len(columns)])
     if len(cursors) > 1:
-        counts = row_counts(columns, [block for stretch in stretches for block in stretch.blocks])
+        counts = row_counts(columns, [size for each in stretches for size in each.blocks.sizes])
         stops = np.cumsum(counts)[np.cumsum(blocks) - 1]
     starts = np.concatenate(([0], stops[:-1]))
     _check_order(columns, starts)

@@ -117,7 +117,7 @@ class Lookup:
             stretches.append(Stretch(content, table.sequence))
             if len(content) < len(blocks):
                 return stretches, firsts[len(content)]
-            left -= sum(map(len, content))
+            left -= content.size
         return stretches, len(keys)
 
 

@@ -84,7 +84,7 @@ def _records(tables: Tables, run: Run, lower: bytes, upper: bytes) -> Iterator[_
             content = table.read(block, stop, _READ_BYTES)
             for number, plain in enumerate(content, block):
                 with located(file.name, table.offset_of(number)):
-                    records = _decoded(plain, table.sequence)
+                    records = _decoded(bytes(plain), table.sequence)
                     last = _check_order(records, last)
                 yield from records[_place(records, lower) : _place(records, upper)]
             block += len(content)

@@ -24,6 +24,7 @@ from bkctl.codec.stored_blocks import StoredBlock, StoredBlocks
 from bkctl.errors import BkctlError
 from bkctl.sst.columns import Columns, decode_blocks, row_counts
 from bkctl.sst.format import BlockHandle
+from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.properties import EXTERNAL_VERSION
 from bkctl.sst.reader import RANGE_DELETIONS, FileReader, SstReader
 from bkctl.sst.unfold import Suffixes
@@ -141,7 +142,7 @@ class Table:
         stop: int,
         plain_bytes: int,
         stored: list[StoredBlock | None] | None = None,
-    ) -> list[bytes]:
+    ) -> PlainBlocks:
         """The plain blocks `[first, stop)`, or fewer, one at least, where they reach `plain_bytes`.
 
         `stored` is as for `SstReader.read_blocks`. Raises CorruptionError, StorageError.
@@ -152,16 +153,15 @@ class Table:
         handles = list(map(BlockHandle, offsets, sizes))
         return self._sst.read_blocks(handles, plain_bytes, stored)
 
-    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> list[bytes]:
+    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> PlainBlocks:
         """As `read`, of single blocks, by their ascending numbers."""
-        blocks: list[bytes] = []
+        pieces: list[PlainBlocks] = []
         for near in self._near(numbers):
-            more = self._sst.read_blocks(near, plain_bytes)
-            blocks += more
-            plain_bytes -= sum(map(len, more))
-            if plain_bytes <= 0:
+            pieces.append(more := self._sst.read_blocks(near, plain_bytes))
+            plain_bytes -= more.size
+            if plain_bytes <= 0 or len(more) < len(near):
                 break
-        return blocks
+        return PlainBlocks.joined(pieces)
 
     def _near(self, numbers: Sequence[int]) -> Iterator[list[BlockHandle]]:
         """Blocks by groups of those that lie close enough together to be read in one go."""
@@ -181,7 +181,7 @@ class Stretch(Struct, frozen=True):
     `stored` are the same blocks as `SstReader.read_blocks` has them stored, where that is wanted.
     """
 
-    blocks: list[bytes]
+    blocks: PlainBlocks
     sequence: int | None
     stored: list[StoredBlock | None] = field(default_factory=list)
 
@@ -191,7 +191,7 @@ def records(stretches: Sequence[Stretch], wanted: Suffixes | None = None) -> Col
 
     Those that are not `wanted` may be left out. Raises UnreadableError, CorruptionError.
     """
-    blocks = [block for stretch in stretches for block in stretch.blocks]
+    blocks = PlainBlocks.joined([stretch.blocks for stretch in stretches])
     columns = decode_blocks(blocks, wanted)
     if wanted is None:
         # Before they get the sequence numbers that files do not have in them.
@@ -200,7 +200,7 @@ def records(stretches: Sequence[Stretch], wanted: Suffixes | None = None) -> Col
         counts = [len(stretch.blocks) for stretch in stretches]
         ingested = np.repeat([stretch.sequence is not None for stretch in stretches], counts)
         sequences = np.array([stretch.sequence or 0 for stretch in stretches], np.uint64)
-        rows = row_counts(columns, blocks)
+        rows = row_counts(columns, blocks.sizes)
         if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
             raise UnreadableError("an ingested file's records have sequence numbers")
         trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
@@ -209,13 +209,13 @@ def records(stretches: Sequence[Stretch], wanted: Suffixes | None = None) -> Col
 
 
 def _stored_blocks(
-    columns: Columns, stretches: Sequence[Stretch], blocks: Sequence[bytes]
+    columns: Columns, stretches: Sequence[Stretch], blocks: PlainBlocks
 ) -> StoredBlocks | None:
     """The blocks that a file made to be ingested may have: of values with sequence number 0."""
     stored = [block for stretch in stretches for block in stretch.stored]
     if not any(stored) or not (is_plain := columns.trailers == _PLAIN_TRAILER).any():
         return None
-    counts = row_counts(columns, blocks)
+    counts = row_counts(columns, blocks.sizes)
     firsts = np.cumsum(counts) - counts
     are_plain = np.logical_and.reduceat(is_plain, firsts).tolist()
     index = [i for i, block in enumerate(stored) if block and are_plain[i]]

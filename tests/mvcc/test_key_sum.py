@@ -13,6 +13,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.key_sum import SIZE, KeySum
 from bkctl.mvcc.keys import versioned_key
 from bkctl.sst.columns import decode_blocks
+from bkctl.sst.plain_blocks import PlainBlocks
 from tests.sst.test_columns import block_of
 
 key_sets = st.sets(
@@ -94,5 +95,5 @@ def test_a_secret_gives_other_sums() -> None:
 )
 def test_sums_are_those_that_reports_have_however_keys_were_read(keys, stored):
     total = KeySum()
-    total.add(decode_blocks([block_of([(key, 1, 1, b"") for key in keys], 4)]).keys)
+    total.add(decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"") for key in keys], 4)])).keys)
     assert total.digest().hex() == sum_of(keys).hex() == stored

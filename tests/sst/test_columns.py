@@ -18,6 +18,7 @@ from bkctl.sst.columns import decode_blocks, index_columns, row_counts, user_key
 from bkctl.sst.encode import encode_blocks
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
 from bkctl.sst.index import IndexShape, index_entries
+from bkctl.sst.plain_blocks import PlainBlocks
 from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal, varints
 
@@ -52,7 +53,7 @@ def one_by_one(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]
 
 
 def by_columns(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]]:
-    columns = decode_blocks(blocks)
+    columns = decode_blocks(PlainBlocks.of(blocks))
     return columns.keys.tolist(), columns.trailers.tolist(), columns.values.tolist()
 
 
@@ -62,7 +63,7 @@ def by_columns(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]
 def test_columns_hold_what_the_blocks_hold(contents: list[tuple[list[Record], int]]) -> None:
     blocks = [block_of(content, interval) for content, interval in contents]
     assert by_columns(blocks) == one_by_one(blocks)
-    counts = row_counts(decode_blocks(blocks), blocks)
+    counts = row_counts(decode_blocks(PlainBlocks.of(blocks)), list(map(len, blocks)))
     assert counts.tolist() == [len(content) for content, _ in contents]
 
 
@@ -90,7 +91,7 @@ def test_what_keys_of_one_width_have_in_common(
     contents: list[tuple[list[Record], int]], shares_less: bool
 ) -> None:
     blocks = [block_of(content, 1 if shares_less else step) for content, step in contents]
-    columns = decode_blocks(blocks)
+    columns = decode_blocks(PlainBlocks.of(blocks))
     keys = columns.keys.tolist()
     pairs = list(itertools.pairwise(keys))
     assert columns.is_distinct == all(a < b for a, b in pairs)
@@ -144,7 +145,7 @@ def test_a_hash_index_is_passed_over() -> None:
 @pytest.mark.parametrize("key", [b"k" * 4096, b"k" * 70_000])
 def test_keys_too_long_for_a_matrix_are_refused(key: bytes) -> None:
     with pytest.raises(CorruptionError, match="keys of"):
-        decode_blocks([block_of([(key, 1, 1, b"")], 16)])
+        decode_blocks(PlainBlocks.of([block_of([(key, 1, 1, b"")], 16)]))
 
 
 def numbered_block(first: int, count: int) -> bytes:
@@ -158,14 +159,14 @@ def test_a_run_may_be_long() -> None:
 
 def test_a_run_that_is_too_long_is_refused() -> None:
     with pytest.raises(CorruptionError, match="a run of more than 1024 entries"):
-        decode_blocks([numbered_block(0, 1025)])
+        decode_blocks(PlainBlocks.of([numbered_block(0, 1025)]))
 
 
 def test_a_long_run_among_many_short_ones_is_refused() -> None:
     short = [numbered_block(1000 + n, 1) for n in range(300)]
     assert by_columns(short) == one_by_one(short)
     with pytest.raises(CorruptionError, match="of very different lengths"):
-        decode_blocks([numbered_block(0, 1000), *short])
+        decode_blocks(PlainBlocks.of([numbered_block(0, 1000), *short]))
 
 
 handles = st.lists(

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import bz2
+import random
 import zlib
 
 import lz4.block
@@ -147,10 +148,51 @@ def test_bzip2_streams_are_those_of_the_standard_library() -> None:
 @pytest.mark.parametrize("size", [127, 128, (1 << 14) - 1, 1 << 14, (1 << 21) - 1, 1 << 21])
 def test_a_block_is_held_to_its_size_however_long_that_is_written(codec, size):
     def read(declared, limit):
-        content = compressed(codec, bytes(size), declared) + bytes([codec])
-        return Decompressor(2).decompress_block(content, limit)
+        content = compressed(codec, bytes(size), declared) + bytes([codec]) + bytes(4)
+        (plain,) = Decompressor(2).decompress_blocks([memoryview(content)], 1, limit)
+        return plain
 
     assert read(size, size) == bytes(size)
     for declared, limit in ((size - 1, size), (size + 1, size + 1), (size, size - 1)):
         with pytest.raises(CorruptionError):
             read(declared, limit)
+
+
+def one_of_many(codec, payload):
+    """What becomes of a payload between two sound blocks: its plain bytes, or None if refused."""
+    sound = memoryview(compressed(compression.LZ4, PLAIN, len(PLAIN)) + bytes([4, 0, 0, 0, 0]))
+    stored = [sound, memoryview(bytes(payload) + bytes([codec, 0, 0, 0, 0])), sound]
+    try:
+        before, plain, behind = Decompressor(2).decompress_blocks(stored, 1 << 30, LIMIT)
+    except CorruptionError:
+        return None
+    assert before == behind == PLAIN
+    return bytes(plain)
+
+
+def by_itself(codec, payload):
+    try:
+        return Decompressor(2).decompress(codec, bytes(payload), LIMIT)
+    except CorruptionError:
+        return None
+
+
+@pytest.mark.parametrize("codec", [compression.LZ4, compression.ZSTD, compression.SNAPPY])
+def test_blocks_are_read_together_as_each_is_by_itself(codec):
+    rng = random.Random(codec)
+    sound = compressed(codec, PLAIN, len(PLAIN))
+    assert one_of_many(codec, sound) == PLAIN
+    refused = 0
+    for _ in range(400):
+        payload = bytearray(sound[: rng.choice([len(sound), rng.randrange(8), len(sound) - 1])])
+        payload += rng.randbytes(rng.choice([0, 0, 1, 9]))
+        if payload and rng.random() < 0.7:
+            payload[rng.randrange(min(len(payload), rng.choice([4, 1 << 20])))] = rng.randrange(256)
+        expected = by_itself(codec, payload)
+        assert one_of_many(codec, payload) == expected
+        refused += expected is None
+    assert 50 < refused < 400
+
+
+def test_a_stream_of_lz4_with_its_size_before_it_is_refused_as_by_rocksdb():
+    assert one_of_many(compression.LZ4, varints(len(PLAIN)) + lz4.block.compress(PLAIN)) is None

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from bkctl.sst.blocks import data_entries
 from bkctl.sst.columns import decode_blocks
+from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.unfold import Suffixes
 from tests.sst.test_columns import Record, block_of, prefix
 
@@ -51,7 +52,7 @@ def test_wanted_records_are_what_they_are_among_all(
 ) -> None:
     blocks = [block_of(content, interval) for content, interval in drawn]
     first, last = min(ends), max(ends)
-    columns = decode_blocks(blocks, Suffixes(first, last))
+    columns = decode_blocks(PlainBlocks.of(blocks), Suffixes(first, last))
     everything = read_all(blocks)
     wanted = [record for record in everything if first <= suffix_of(record[0]) <= last]
     expected = wanted if 2 * len(wanted) <= len(everything) else everything
@@ -67,4 +68,4 @@ def test_wanted_records_are_what_they_are_among_all(
 
 def test_keys_of_several_lengths_are_all_read() -> None:
     blocks = [block_of([(bytes(size), 1, 1, b"") for size in (9, 20)], 16)]
-    assert len(decode_blocks(blocks, Suffixes(1, 1))) == 2
+    assert len(decode_blocks(PlainBlocks.of(blocks), Suffixes(1, 1))) == 2

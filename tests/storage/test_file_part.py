@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import requests
 
+from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
-from bkctl.storage.file_part import FileBody, FilePart, crc32c
+from bkctl.storage.file_part import FileBody, FilePart
 from bkctl.storage.gcs_client import Adapter
 
 

@@ -80,7 +80,7 @@ def test_only_blocks_with_wanted_keys_are_read(
     read: list[int] = []
     read_blocks = SstReader.read_blocks
 
-    def counting(self: SstReader, *args: object) -> list[bytes]:
+    def counting(self: SstReader, *args: object):
         blocks = read_blocks(self, *args)  # type: ignore[arg-type]
         read.append(len(blocks))
         return blocks

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.sst.columns import Columns, decode_blocks
+from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.store.merge import merge
 from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal
@@ -30,7 +31,9 @@ widths = {
 def piece_of(records: list[Record]) -> Columns:
     ordered = sorted(records, key=lambda record: (record[0], -record[1]))
     return decode_blocks(
-        [encode_block([(internal(key, 1, number), value) for key, number, value in ordered], 3)]
+        PlainBlocks.of(
+            [encode_block([(internal(key, 1, number), value) for key, number, value in ordered], 3)]
+        )
     )
 
 
