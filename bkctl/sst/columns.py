@@ -22,6 +22,7 @@ MAX_KEY_SIZE = PADDING
 _MAX_UNFOLDED = 64 << 20
 # Offsets in a file stay far below 2^63.
 _MAX_VARINT_64 = 8
+_CACHE_LINE = 64
 
 
 class Columns(Struct):
@@ -61,6 +62,8 @@ def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Column
     1,024 entries, blocks without entries.
     """
     data = blocks.data
+    # Read in order, it comes into the processor's cache at once; what follows jumps about in it.
+    data[::_CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
     width = int(entries.key_lengths.max())
     if width > MAX_KEY_SIZE or width * entries.shared.size > _MAX_UNFOLDED:

@@ -15,7 +15,7 @@ from bkctl.store.tables import Run, Stretch, Table, Tables, records
 
 MAX_TRAILER = (1 << 64) - 1
 # Of runs of which less was read, all is decoded together.
-_SMALL = 256 << 10
+_SMALL = 1 << 20
 # How many plain bytes a stored one comes to, before anything was read.
 _USUAL_RATIO = 2.0
 # So many times as many bytes as expected are taken.
