@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from bkctl.codec.crc32c import masked_crc32c, stored_crc32c
@@ -49,6 +49,8 @@ DICTIONARY = "rocksdb.compression_dict"
 _SMALL_INDEX = 1 << 10
 # From this format on, what is compressed says its plain size in the same way.
 _SIZED_FORMAT = 2
+# Reading past so many bytes that nobody wants costs less than another read.
+_NEAR = 32 << 10
 _u32_at = struct.Struct("<I").unpack_from
 
 
@@ -158,7 +160,7 @@ class SstReader:
         plain_bytes: int,
         stored: list[StoredBlock | None] | None = None,
     ) -> PlainBlocks:
-        """Return data blocks that follow each other in the file, as `read_block` does.
+        """Return data blocks, which are in the order of the file, as `read_block` does.
 
         The file is read in few reads. The blocks end early, but never before the first, once they
         come to `plain_bytes`, as they are stored or plain. To `stored` each is added as it is, None
@@ -184,34 +186,25 @@ class SstReader:
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
         """Sound blocks as they are stored, with crc32c; the first that come to `most` bytes."""
-        footer, ahead_to = self.footer, min(handles[-1].end, handles[0].offset + most)
+        footer, checked = self.footer, []
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
-        is_usual = is_plain_crc and handles[-1].end <= footer.offset
-        checked = []
-        read, read_at = memoryview(b""), 0
-        for handle in handles:
-            size = handle.size + BLOCK_TRAILER_SIZE
-            is_sound = False
-            if is_usual and handle.size <= MAX_BLOCK_SIZE:
+        for near in _read_together(handles, most):
+            read_at, read_to = near[0].offset, near[-1].end
+            is_usual = is_plain_crc and read_to <= min(footer.offset, read_at + MAX_BLOCK_SIZE)
+            if is_usual:
+                with located(self.name, read_at):
+                    read = memoryview(self._bytes.read(read_at, read_to - read_at))
+            for handle in near:
                 start = handle.offset - read_at
-                if start < 0 or start + size > len(read):
-                    read_at, start = handle.offset, 0
-                    ahead = min(CachedReader.AHEAD, ahead_to - read_at)
-                    with located(self.name, read_at):
-                        read = memoryview(self._bytes.read(read_at, max(size, ahead)))
-                end = start + size - 4
-                is_sound = masked_crc32c(read[start:end]) == _u32_at(read, end)[0]
-            if is_sound:
-                checked.append(StoredBlock(codec, read, start, start + size))
-            else:
+                end = start + handle.size + 1
+                if is_usual and masked_crc32c(read[start:end]) == _u32_at(read, end)[0]:
+                    checked.append(StoredBlock(codec, read, start, end + 4))
+                    continue
                 # Another kind of checksum, or whatever is wrong.
                 with located(self.name, handle.offset):
-                    content = self._stored(handle, ahead_to)
+                    content = self._stored(handle, min(read_to, footer.offset))
                 whole = memoryview(b"".join((content, stored_crc32c(content))))
-                checked.append(StoredBlock(codec, whole, 0, size))
-            most -= size
-            if most <= 0:
-                break
+                checked.append(StoredBlock(codec, whole, 0, len(whole)))
         return checked
 
     def forget(self) -> None:
@@ -378,3 +371,20 @@ class SstReader:
         footer = self.footer
         plain = stored_checksum(footer.checksum_type, content)
         return (plain + context_modifier(footer.base_context, offset)) & 0xFFFFFFFF
+
+
+def _read_together(handles: Iterable[BlockHandle], most: int) -> Iterator[list[BlockHandle]]:
+    """The first blocks that come to `most` bytes, by groups that are worth one read."""
+    group: list[BlockHandle] = []
+    end = limit = 0
+    for handle in handles:
+        offset, size = handle.offset, handle.size + BLOCK_TRAILER_SIZE
+        if not (group and end <= offset <= end + _NEAR and offset + size <= limit):
+            if group:
+                yield group
+            group, limit = [], offset + CachedReader.AHEAD
+        group.append(handle)
+        end, most = offset + size, most - size
+        if most <= 0:
+            break
+    yield group

@@ -1,7 +1,8 @@
 """The newest values of single keys out of many SST files, without reading what lies between.
 
-Levels are asked from the newest down, as RocksDB's own Get does: a key that one has is not looked
-for in those below. Only the blocks that can hold the keys are read.
+Runs of files are asked from the newest down, as RocksDB's own Get does: a key that one has is not
+looked for in the levels below, nor in files of level 0 that have nothing newer. Only the blocks
+that can hold the keys are read.
 """
 
 from __future__ import annotations
@@ -27,32 +28,38 @@ class Lookup:
         """Of keys in `[lower, upper)`; raises as `Tables.runs`."""
         self._tables = tables
         runs = tables.runs(family, lower, upper)
-        self._runs = sorted(runs, key=lambda run: run.files[0].level)
+        self._runs = sorted(runs, key=lambda run: (run.files[0].level, -_newest(run)))
         self._largest = [[file.largest_key for file in run.files] for run in self._runs]
+        self._sharing = len(runs)
+        """How many runs were read the last time, and so share the room."""
 
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
         """The values of `keys`, ascending ones of one width, or of the first of them, at least one.
 
-        About `plain_bytes` are read, but a block at least of each run of files. None where one of
-        the keys has no value that can be found this way. Raises UnreadableError, CorruptionError,
-        StorageError.
+        About `plain_bytes` are read, twice that at most, but a block at least of each run of files.
+        None where one of the keys has no value that can be found this way. Raises UnreadableError,
+        CorruptionError, StorageError.
         """
         listed, count = keys.tolist(), len(keys)
         newest = np.zeros(count, np.uint64)
         source = np.full(count, -1)
         row = np.zeros(count, np.int64)
         found: list[ByteStrings] = []
-        room = max(1, plain_bytes // max(1, len(self._runs)))
+        share, least = plain_bytes // max(1, self._sharing), plain_bytes // max(1, len(self._runs))
+        left = plain_bytes
         for run, largest in zip(self._runs, self._largest, strict=True):
-            # Files of level 0 overlap: each may have a newer one.
-            wanted = np.arange(count)
-            if run.files[0].level:
-                wanted = wanted[source[:count] < 0]
+            is_wanted = source[:count] < 0
+            if not run.files[0].level:
+                # Files of level 0 overlap: each may have a newer one.
+                is_wanted |= newest[:count] >> np.uint64(KIND_BITS) <= _newest(run)
+            wanted = np.flatnonzero(is_wanted)
             if not len(wanted):
                 continue
+            room = max(1, least, min(share, left))
             stretches, count = self._read(run, largest, listed[:count], wanted, room)
             if not stretches:
                 continue
+            left -= sum(stretch.blocks.size for stretch in stretches)
             columns = records(stretches)
             if columns.keys.width != keys.width:
                 return None
@@ -64,6 +71,7 @@ class Lookup:
             newest[wanted] = columns.trailers[rows]
             source[wanted], row[wanted] = len(found), rows
             found.append(columns.values)
+        self._sharing = len(found)
         source, row, kinds = source[:count], row[:count], newest[:count] & _KIND_MASK
         is_blob = kinds == blob_index.KIND
         if (source < 0).any() or not (is_blob | (kinds == _VALUE)).all():
@@ -119,6 +127,11 @@ class Lookup:
                 return stretches, firsts[len(content)]
             left -= content.size
         return stretches, len(keys)
+
+
+def _newest(run: Run) -> int:
+    """No record of a run has a higher sequence number."""
+    return max(file.largest_sequence for file in run.files)
 
 
 def _rows(wanted: ByteStrings, keys: ByteStrings) -> tuple[I64, Mask]:

@@ -11,7 +11,7 @@ import heapq
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from hashlib import blake2b
 from pathlib import Path
@@ -38,8 +38,6 @@ _OPEN_BLOCKS = 1 << 17
 _WITH_TAILS = 32
 _GLOBAL_SEQNO_VERSION = 2
 _TAIL_SIZE = 16 << 10
-# Reading past so many bytes that nobody wants costs less than another read.
-_NEAR = 32 << 10
 KIND_BITS = 8
 _KIND_MASK = 0xFF
 # Sequence number 0, a value.
@@ -149,30 +147,13 @@ class Table:
         """
         # Blocks are hardly ever larger as stored than plain.
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
-        offsets, sizes = self._offsets[first:within], self._sizes[first:within]
-        handles = list(map(BlockHandle, offsets, sizes))
+        handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
         return self._sst.read_blocks(handles, plain_bytes, stored)
 
     def read_single(self, numbers: Sequence[int], plain_bytes: int) -> PlainBlocks:
         """As `read`, of single blocks, by their ascending numbers."""
-        pieces: list[PlainBlocks] = []
-        for near in self._near(numbers):
-            pieces.append(more := self._sst.read_blocks(near, plain_bytes))
-            plain_bytes -= more.size
-            if plain_bytes <= 0 or len(more) < len(near):
-                break
-        return PlainBlocks.joined(pieces)
-
-    def _near(self, numbers: Sequence[int]) -> Iterator[list[BlockHandle]]:
-        """Blocks by groups of those that lie close enough together to be read in one go."""
-        group: list[BlockHandle] = []
-        for number in numbers:
-            handle = BlockHandle(self._offsets[number], self._sizes[number])
-            if group and handle.offset - group[-1].end > _NEAR:
-                yield group
-                group = []
-            group.append(handle)
-        yield group
+        handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
+        return self._sst.read_blocks(handles, plain_bytes)
 
 
 class Stretch(Struct, frozen=True):
