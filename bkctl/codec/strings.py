@@ -34,6 +34,7 @@ _GAP = 64
 SLACK = np.zeros(64, np.uint8)
 # To copy so many bytes takes as long as to handle a string by itself.
 _FAR = 4096
+_CACHED = 256 << 10
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
@@ -375,18 +376,24 @@ def put(data: U8, at: I64, strings: ByteStrings) -> None:
         _put_singly(data, at, strings)
         return
     if strings.width is not None:
-        if strings.width:
-            every(data, strings.width)[at] = every(strings.data, strings.width)[strings.starts]
+        _put_alike(data, at, strings.data, strings.starts, strings.width)
         return
     lengths = distinct(strings.lengths)[0]
     if len(lengths) * 8 > len(strings):
         _put_singly(data, at, strings)
         return
     for length in lengths.tolist():
-        if length:
-            index = np.flatnonzero(strings.lengths == length)
-            source = every(strings.data, length)[strings.starts[index]]
-            every(data, length)[at[index]] = source
+        index = np.flatnonzero(strings.lengths == length)
+        _put_alike(data, at[index], strings.data, strings.starts[index], length)
+
+
+def _put_alike(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
+    """Copy strings of one length; so many at a time as stay in the processor's cache between."""
+    if not length:
+        return
+    places, strings, step = every(data, length), every(source, length), _CACHED // length + 1
+    for first in range(0, len(at), step):
+        places[at[first : first + step]] = strings[starts[first : first + step]]
 
 
 def _put_singly(data: U8, at: I64, strings: ByteStrings) -> None:

@@ -72,7 +72,8 @@ class MergedScan:
             Cursor(tables, run, lower, upper, reused_codec)
             for run in tables.runs(family, lower, upper)
         ]
-        self._wanted = min(first * len(self._cursors), _MAX_CHUNK)
+        # How small its records are, and so how many, is not known before the first window.
+        self._wanted = min(first * len(self._cursors), SCAN_CHUNK)
         # Records at hand that others may come before, and up to where all were given.
         self._rest: Columns | None = None
         self._passed: Position | None = None
@@ -214,13 +215,13 @@ def _sorted(pieces: Sequence[Columns]) -> Columns:
     trailers = np.concatenate([piece.trailers for piece in pieces])
     rows[:, width:-_TRAILER_SIZE] = _big_endian(lengths.astype(np.uint64), _LENGTH_SIZE)
     rows[:, -_TRAILER_SIZE:] = _big_endian(~trailers, _TRAILER_SIZE)
-    values = ByteStrings.joined([piece.values for piece in pieces])
     order, is_distinct = _order(rows, width)
     # Moved into order, as they will be gone through more than once.
     in_order, stride = rows.take(order, axis=0).ravel(), rows.shape[1]
+    del rows
     starts = np.arange(total) * stride
     keys_in_order = ByteStrings(in_order, starts, lengths[order], stride=stride)
-    values = values.take(order)
+    values = ByteStrings.joined([piece.values for piece in pieces]).take(order)
     if any(piece.values.blocks is not None for piece in pieces):
         places = np.empty(total, np.int64)
         places[order] = np.arange(total)
