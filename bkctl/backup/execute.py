@@ -34,6 +34,7 @@ from bkctl.cluster.stores import Stores
 from bkctl.errors import UsageError
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.shortage import cores
 from bkctl.regions.check import EPOCH_NOT_MATCH
 from bkctl.regions.plan import BackupRange
 from bkctl.storage.limit import RateLimit
@@ -139,6 +140,7 @@ def _task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
         records=job.records,
         by_table=read.has_schemas,
         base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
+        has_free_core=request.jobs < cores(),
     )
 
 

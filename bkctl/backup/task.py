@@ -85,7 +85,8 @@ class BackupTask(Struct, frozen=True):
     folder of the backup's. `writer` is in the names of files, so that those of several machines
     differ. With `by_table` each file holds rows of one table, or one index of it, as br wants it.
     `hidden` has the keys whose records are passed over (`bkctl.store.hidden`). `base` names the
-    backups, oldest first, that ranges are compared with.
+    backups, oldest first, that ranges are compared with. `has_free_core` is whether the workers
+    leave one.
     """
 
     views: tuple[View, ...]
@@ -108,6 +109,7 @@ class BackupTask(Struct, frozen=True):
     by_table: bool = False
     hidden: Path | None = None
     base: tuple[str, ...] = ()
+    has_free_core: bool = True
 
     @property
     def raw_layout(self) -> RawLayout:

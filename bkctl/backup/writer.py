@@ -64,6 +64,7 @@ class FamilyFile:
                 task.compression,
                 self._saver.grown,
                 task.cipher or task.staging_cipher,
+                has_free_core=task.has_free_core,
             )
         self._sst.write_columns(keys, values)
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
-
 from bkctl.commands.options import notify
 from bkctl.process.events import Listener, Listeners
+from bkctl.process.shortage import cores
 
 MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4
@@ -33,13 +32,6 @@ def telling_jobs(listener: Listener, asked: int | None) -> Listener:
 
 def _bounded(asked: int) -> int:
     return min(asked, JOBS_PER_CORE * cores())
-
-
-def cores() -> int:
-    """The cores that this process may use."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0)) or 1
-    return os.cpu_count() or 1
 
 
 class _FewParts(Listener):

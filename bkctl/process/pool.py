@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -30,6 +29,7 @@ from msgspec import Struct
 from bkctl.errors import WorkerDiedError
 from bkctl.process import processes
 from bkctl.process.shared import shared
+from bkctl.process.shortage import cores
 from bkctl.process.worker import EVENT, FREE, READY, Target, Worker
 
 MAX_IDLE_WORKERS = 10
@@ -134,7 +134,7 @@ class WorkerPool:
 
         That has to be before there are threads.
         """
-        count = min(jobs, os.cpu_count() or 1)
+        count = min(jobs, cores())
         if processes.can_fork():
             self.warm_up(count)
         else:

@@ -137,3 +137,10 @@ def _memory_limit() -> str:
             if most != resource.RLIM_INFINITY:
                 return f" (ulimit -{option} is {most >> 20} MiB)"
     return ""
+
+
+def cores() -> int:
+    """The cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0)) or 1
+    return os.cpu_count() or 1

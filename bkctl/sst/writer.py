@@ -1,7 +1,7 @@
 """Writes one SST file, encrypted and hashed on the way; `table` says what a file looks like.
 
-That goes on in a thread of its own while the next records are laid out: hashing may take as long as
-all else where a processor has no instructions for it.
+Where a core is free for it, that goes on in a thread of its own while the next records are laid
+out: hashing may take as long as all else where a processor has no instructions for it.
 """
 
 from __future__ import annotations
@@ -86,13 +86,15 @@ class SstWriter:
         compression: Compression,
         grown: Callable[[int], None] | None = None,
         cipher: Cipher | None = None,
+        *,
+        has_free_core: bool = True,
     ) -> None:
         """Create the file; `grown` is told of bytes written, and may hold the writer up.
 
         With a `cipher` no plain byte is written. Raises StorageError where the file cannot be made.
         """
         self.path = path
-        self._grown = grown
+        self._grown, self._has_free_core = grown, has_free_core
         self._hash = hashlib.sha256()
         self._size = 0
         self._pending: Future[None] | None = None
@@ -164,7 +166,7 @@ class SstWriter:
         if not pieces:
             return
         self._wait()
-        if sum(map(len, pieces)) < _LEAST_ASIDE:
+        if not self._has_free_core or sum(map(len, pieces)) < _LEAST_ASIDE:
             self._put(pieces)
         else:
             self._pending = _aside.submit(self._put, pieces)

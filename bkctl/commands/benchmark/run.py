@@ -33,6 +33,7 @@ from bkctl.commands.benchmark.stores import (
 )
 from bkctl.errors import BkctlError, StorageError, UsageError
 from bkctl.process import interrupts
+from bkctl.process.shortage import cores
 from bkctl.store.layout import is_encrypted, locate
 
 _FOLDER = "bkctl-bench-"
@@ -292,7 +293,7 @@ def _machine() -> dict[str, str | int]:
     return {
         "system": f"{platform.system()} {platform.release()}",
         "processor": _processor(),
-        "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 0,
+        "cores": cores(),
         "memory": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
         "python": platform.python_version(),
     }
