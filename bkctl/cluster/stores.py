@@ -6,12 +6,12 @@ region, whose log counts (`bkctl.cluster.choice`), and applied as far as that de
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
+from msgspec import structs
 from msgspec.structs import replace
 
 from bkctl.cluster.choice import Choice
@@ -184,7 +184,7 @@ def options_of(options: Sequence[SourceOptions]) -> list[SourceOptions]:
             "--raft-log ignore cannot go with several stores: their raft logs tell which store's "
             "replica of a region counts"
         )
-    return [dataclasses.replace(each, raft_log=RaftLogMode.COMMITTED) for each in options]
+    return [structs.replace(each, raft_log=RaftLogMode.COMMITTED) for each in options]
 
 
 def no_raft_log(path: Path) -> SourceError:

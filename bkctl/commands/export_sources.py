@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
+
+from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands import options
@@ -81,7 +82,7 @@ def stores_to_read(
         [*db, *(more or ())], api_version=raw.api_number, store_id=store_id
     )
     if request.skips_damaged and not others:  # of several, a damaged one is to be left out
-        first = dataclasses.replace(first, salvages=True)
+        first = structs.replace(first, salvages=True)
     if at is None:
         check_clock(store.path for store in (first, *others))
         begun = destination.begun().get("end_ts") if request.resume else None

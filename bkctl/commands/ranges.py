@@ -10,6 +10,7 @@ import typer
 from msgspec import Struct, structs
 
 from bkctl.backup.opening import Opened
+from bkctl.backup.scope import Scope
 from bkctl.codec.tso import format_ts
 from bkctl.commands.cluster_options import Tls
 from bkctl.commands.key_options import KeysOfKeyspace
@@ -27,6 +28,7 @@ from bkctl.commands.store_options import Dbs, More, SourceAccess, check_region_m
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
+from bkctl.store.ident import API_V1
 from bkctl.ui import log, naming
 from bkctl.ui.output import Rows
 
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
     from bkctl import security
     from bkctl.backup.planning import Regions
     from bkctl.backup.request import WindowReader
-    from bkctl.backup.scope import Scope
     from bkctl.cluster.raft.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
@@ -106,9 +107,6 @@ def ranges(
     output: Output,
 ) -> None:
     """Plan a backup and show it."""
-    from bkctl.backup.scope import Scope
-    from bkctl.store.ident import API_V1
-
     if output.json and csv:
         raise UsageError("--json and --csv exclude each other; choose one")
     db = [*(db or ()), *(more or ())]

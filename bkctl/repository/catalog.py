@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from urllib.parse import urlsplit
+
+from msgspec import Struct
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.mvcc.keys import MAX_TS
@@ -45,13 +46,12 @@ class RootBackupDir(BackupDir):
         return tuple(info for info in self._storage.list() if not info.name.startswith(locks))
 
 
-@dataclass(frozen=True, slots=True)
-class Catalog:
+class Catalog(Struct, frozen=True):
     """A repository's backups, sorted by name, and which build on which; `url` may be shown."""
 
     url: str
     backups: tuple[BackupSummary, ...]
-    chains: Chains = field(repr=False, compare=False)
+    chains: Chains
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
-import socket
 import time
 from contextlib import suppress
 from enum import Enum
@@ -115,7 +113,7 @@ def this_process(command: str, now: float) -> Holder:
         boot_id=boot_id,
         pid_namespace=pid_namespace,
         command=command,
-        token=secrets.token_hex(16),
+        token=os.urandom(16).hex(),
         started_at=moment,
         heartbeat_at=moment,
     )
@@ -157,7 +155,7 @@ def _this_place() -> tuple[str, str, str]:
         boot_id = _BOOT_ID.read_text().strip()
     with suppress(OSError):
         pid_namespace = os.readlink(_PID_NAMESPACE)
-    return socket.gethostname(), boot_id, pid_namespace
+    return os.uname().nodename, boot_id, pid_namespace
 
 
 def _process_stat(pid: int) -> tuple[int, str]:

@@ -15,8 +15,8 @@ other side are only cleared away, by a holder that says so and is in nobody's wa
 
 from __future__ import annotations
 
+import os
 import random
-import secrets
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -48,7 +48,7 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
 
 def of_marks() -> Lockable:
     """What a run locks that changes marks: it only keeps those away that remove backups."""
-    name = f"{LOCKS_FOLDER}/marks-{secrets.token_hex(8)}.lock"
+    name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
 
 

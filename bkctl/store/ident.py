@@ -9,8 +9,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.codec.proto.strict import parse
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import CorruptionError, UsageError
 
@@ -55,6 +53,10 @@ def raw_window(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
 
 def parse_store_ident(value: bytes, source: Path) -> StoreIdent:
     """Read the record's value; raises CorruptionError naming `source` for anything else."""
+    # Most who want to know of API versions read no store.
+    from bkctl.codec.proto import raft_serverpb_pb2
+    from bkctl.codec.proto.strict import parse
+
     try:
         ident = parse(raft_serverpb_pb2.StoreIdent, value)
     except CorruptionError as e:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
@@ -74,8 +74,11 @@ class Replayer:
         """End its process; may be called twice."""
 
 
-@dataclass(frozen=True, slots=True)
-class SourceOptions:
+def _unheard(message: str) -> None:
+    """Nobody is to be warned."""
+
+
+class SourceOptions(Struct, frozen=True):
     """How to open a store: `work_dir` takes the temporary view, `wal_dir` holds the logs.
 
     `point_in_time` takes what lies before a damage in the MANIFEST's or the log's tail, as TiKV
@@ -100,7 +103,7 @@ class SourceOptions:
     master_key: Path | None = None
     salvages: bool = False
     store_id: int | None = None
-    warn: Callable[[str], None] = field(default=lambda message: None, compare=False)
+    warn: Callable[[str], None] = _unheard
 
 
 class Source:

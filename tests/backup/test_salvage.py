@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import shutil
-from dataclasses import replace as changed
 from pathlib import Path
 
 import pytest
@@ -28,7 +27,7 @@ END_TS = 1500
 def salvage(store: Path, repository: Path, name: str, **options: object) -> Report:
     options = {"end_ts": END_TS, "resolve_locks": True, **options}
     asked = request(store, repository, name=name, **options)
-    source = changed(asked.source, salvages=True)
+    source = structs.replace(asked.source, salvages=True)
     return take_backup(structs.replace(asked, source=source), Quiet())
 
 

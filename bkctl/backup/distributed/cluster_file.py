@@ -15,12 +15,12 @@ Paths are those of the machines that the Dask workers run on.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec import toml_text
 from bkctl.codec.saved_text import decode_text

@@ -10,7 +10,7 @@ makes each content another one. A backup without marks has no such object.
 from __future__ import annotations
 
 import json
-import secrets
+import os
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -107,7 +107,7 @@ def _read(storage: Storage, backup_dir: BackupDir) -> bytes | None:
 
 
 def _encode(marks: Marks) -> bytes:
-    document = {"pinned": marks.is_pinned, "tags": marks.tags, "token": secrets.token_hex(16)}
+    document = {"pinned": marks.is_pinned, "tags": marks.tags, "token": os.urandom(16).hex()}
     return json.dumps(document).encode()
 
 
