@@ -58,11 +58,11 @@ class Cursor:
         """Whether there may be records behind those that were read."""
         return bool(self._files)
 
-    def plan(self, beyond: bytes | None, most: int) -> int:
+    def plan(self, beyond: bytes | None, least: int, most: int) -> int:
         """Have more of one file read, until behind a key; returns about how many plain bytes.
 
-        They are about `most` at most, but one block in any case. Without a key to get behind, they
-        are as many as there may be.
+        They are from about `least` to `most`, but one block in any case. Without a key to get
+        behind, they are as many as there may be.
         """
         table = self._table
         if table is None:
@@ -72,8 +72,8 @@ class Cursor:
                 self._planned = self._block
         stored_bytes = 0
         if self._planned < self._stop:
-            first, most = self._planned, int(most / self._ratio)
-            self._planned = table.stop(first, self._stop, most, beyond)
+            first, least, most = self._planned, int(least / self._ratio), int(most / self._ratio)
+            self._planned = table.stop(first, self._stop, least, most, beyond)
             stored_bytes = table.stored_bytes(first, self._planned)
             self._stored_bytes += stored_bytes
         expected = int(stored_bytes * self._ratio)

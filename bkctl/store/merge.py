@@ -38,6 +38,8 @@ SEEK_CHUNK = 64 << 10
 # Each window costs a millisecond or two, whatever its size; each record in it some hundred bytes.
 _MAX_CHUNK = 4 << 20
 _MAX_RECORDS = 32_000
+# Runs take turns in so many steps of a window, or fewer: block by block it takes a tenth longer.
+_STEPS = 6
 _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
 _DELETION, _VALUE, _SINGLE_DELETION = 0, 1, 7
 # To how many records one more is put by looking up its place.
@@ -140,6 +142,7 @@ class MergedScan:
     def _read(self) -> None:
         """Read a window's blocks: the run that is behind goes on until another is."""
         left = self._wanted
+        least = left // (_STEPS * max(1, len(self._cursors)))
         behind = [(cursor.reached, number) for number, cursor in enumerate(self._cursors)]
         heapq.heapify(behind)
         # All runs have to be begun: nothing is known of the others.
@@ -148,7 +151,7 @@ class MergedScan:
             heartbeat.beat()
             number = heapq.heappop(behind)[1]
             cursor = self._cursors[number]
-            left -= cursor.plan(behind[0][0][0] if behind else None, max(left, 0))
+            left -= cursor.plan(behind[0][0][0] if behind else None, least, max(left, 0))
             if cursor.goes_on:
                 heapq.heappush(behind, (cursor.reached, number))
         for cursor in self._cursors:

@@ -107,11 +107,16 @@ class Table:
         stop = bisect_left(self._separators, upper, first) + 1
         return first, min(stop, len(self))
 
-    def stop(self, first: int, stop: int, stored_bytes: int, beyond: bytes | None) -> int:
-        """Where to stop before `stop`: behind a block that reaches `beyond`, or so many bytes."""
+    def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
+        """Where to stop before `stop`: behind a block that reaches `beyond`, or `most` bytes.
+
+        Bytes count as they are stored; `least` of them are taken wherever they reach.
+        """
+        offsets, begun = self._offsets, self._offsets[first]
         if beyond is not None:
-            stop = min(bisect_left(self._separators, beyond, first, stop) + 1, stop)
-        return bisect_right(self._offsets, self._offsets[first] + stored_bytes, first + 1, stop)
+            enough = bisect_right(offsets, begun + least, first + 1, stop) - 1
+            stop = min(bisect_left(self._separators, beyond, enough, stop) + 1, stop)
+        return bisect_right(offsets, begun + most, first + 1, stop)
 
     def stored_bytes(self, first: int, stop: int) -> int:
         """The size of blocks `[first, stop)`, at least one, as the file has them."""
