@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from bkctl.ui.output import Page
 
 _MAX_LEAD = 32 * 3
+# Backups that follow each other, with none beside them, stand below each other from there on.
+_STRAIGHT_LEAD = 3
 _COLUMNS = (
     "backup",
     "state",
@@ -101,7 +103,9 @@ def _tree_rows(root: ChainNode, now: float, columns: Sequence[str]) -> Iterator[
             is_last = child is node.children[-1]
             drawn, below = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
             # Of what lies still deeper, each line would be longer than the one before.
-            deeper = lead + below if len(lead) < _MAX_LEAD else lead
+            is_straight = len(node.children) == 1 and len(child.children) == 1
+            most = _STRAIGHT_LEAD if is_straight else _MAX_LEAD
+            deeper = lead + below if len(lead) < most else lead
             left.append((child, lead + drawn, deeper))
 
 

@@ -50,6 +50,19 @@ def test_chains_are_drawn_as_chains(repository: LocalStorage) -> None:
     assert lines[-1].startswith("total: 3 complete backups, 1 unfinished, 1 damaged")
 
 
+def test_a_month_of_nights_is_no_wider_than_a_few(tmp_path: Path) -> None:
+    storage = LocalStorage(tmp_path)
+    for night in range(31):
+        name, window = f"night-{night:02}", (night, night + 1)
+        backup_dir = BackupDir(storage, name)
+        backup_dir.claim(b"{}")
+        backup_dir.publish(BackupMeta(7, "", (), *window), report(name, *window))
+    lines = bkctl("list", "--storage", storage.url).stdout.splitlines()
+    named = [line for line in lines if "night-" in line]
+    assert [line.index("night-") for line in named] == [0, 3, *[6] * 29]
+    assert max(map(len, named)) <= 80
+
+
 def test_the_window_is_told_as_time_and_as_tso(repository: LocalStorage) -> None:
     told = bkctl("list", "--storage", repository.url).stdout
     assert "2109-05-15T07:35:11.104Z to 2248-09-26T15:10:22.208Z" in told
