@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U8, U32, Mask
+from bkctl.codec.strings import I64, U8, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 from bkctl.sst.plain_blocks import PADDING, PlainBlocks
@@ -23,23 +23,10 @@ _FEW_CELLS = 1 << 16
 _HASH_INDEX_BIT = 1 << 31
 _MAX_HASH_INDEXED = 1 << 16
 _MAX_VARINT = 5
-# Of an entry, the first two varints go on in a second byte, or the third one in a third.
-_IS_LONG = 0x8080
-_IS_LONGER = 0x80800000
-
-
-def _advances() -> npt.NDArray[np.uint16]:
-    """By an entry's third and fourth byte: the size of its header and its value.
-
-    The first two bytes are one varint each, the others the value's length, or its beginning.
-    """
-    third = np.arange(256, dtype=np.uint16)
-    fourth = third[:, None]
-    return np.where(third < 0x80, 3 + third, 4 + (third & 0x7F) + (fourth << 7)).ravel()
-
-
-_ADVANCES = _advances()
-
+_MORE = 0x80
+_SHORT_HEADER = 3
+# By the second byte of a value's length: what it adds to the first one, and its own size.
+_LONGER = (np.arange(256, dtype=np.int32) << 7) + (1 - _MORE)
 
 Numbers = npt.NDArray[np.signedinteger[Any]]
 """Of as few bits as they need: less is moved that way."""
@@ -113,19 +100,22 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     A run that has ended stays where it is until all have. That is looked at then, once for all:
     what is read by mistake does no harm.
     """
-    u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
+    # Byte by byte: numpy takes four of those sooner than one number that lies anywhere.
+    second, third, fourth = data[1:], data[2:], data[3:]
     position = starts
-    positions, heads = [], []
+    steps: list[tuple[I64, U8, U8, U8]] = []
     # All have as many entries, mostly, and that is a power of two.
     for step in range(1, _MAX_RUN + 1):
-        positions.append(position)
-        head = u32[position]
-        heads.append(head)
-        if step == 1 and _need_more(head):
+        unshared, low, high = second.take(position), third.take(position), fourth.take(position)
+        steps.append((position, unshared, low, high))
+        if step == 1 and _need_more(data.take(position), unshared, low, high):
             return None
-        advance = _ADVANCES.take(head.view("<u2")[1::2])
-        advance += head.view(np.uint8)[1::4]
+        advance = _LONGER.take(high)
+        advance *= low >= _MORE
+        advance += low
+        advance += unshared
         position = position + advance
+        position += _SHORT_HEADER
         np.minimum(position, stops, out=position)
         if step & (step - 1) == 0:
             if not (position < stops).any():
@@ -134,20 +124,21 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
                 return None
     else:
         return None
-    return _understood(np.array(positions), np.array(heads), stops)
+    positions, *heads = map(np.array, zip(*steps, strict=True))
+    return _understood(positions, [data.take(positions), *heads], stops)
 
 
-def _understood(positions: I64, heads: U32, stops: I64) -> Entries | None:
+def _understood(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
     """What the first four bytes of entries say; None if some need more than those."""
     is_there = positions < stops
-    heads *= is_there
-    if _need_more(heads):
+    for byte in heads:
+        byte *= is_there
+    if _need_more(*heads):
         return None
-    of_keys, of_values = heads.astype(np.int16), (heads >> 16).astype(np.int16)
-    shared, unshared = of_keys & 0x7F, of_keys >> 8
-    is_longer = of_values >> 7 & 1
-    value_lengths = (of_values & 0x7F) + (of_values >> 8 << 7) * is_longer
-    header_sizes = (is_longer + 3) * is_there
+    shared, unshared, low, high = (byte.astype(np.int16) for byte in heads)
+    is_longer = low >> 7
+    value_lengths = (low & 0x7F) + (high << 7) * is_longer
+    header_sizes = (is_longer + _SHORT_HEADER) * is_there
     # No run has ended early; so none has ended late if they all come to what they should.
     sizes = header_sizes + unshared + value_lengths
     if sizes.sum(dtype=np.int64) != (stops - positions[0]).sum():
@@ -156,9 +147,9 @@ def _understood(positions: I64, heads: U32, stops: I64) -> Entries | None:
     return Entries(is_there, shared, shared + unshared, positions, value_lengths)
 
 
-def _need_more(heads: U32) -> bool:
+def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
     """Whether four bytes are not enough for some entries' numbers."""
-    return bool((heads & _IS_LONG).any() or ((heads & _IS_LONGER) == _IS_LONGER).any())
+    return int((shared | unshared | low & high).max()) >= _MORE
 
 
 def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
