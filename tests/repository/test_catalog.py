@@ -13,7 +13,7 @@ from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import CoveredKeys
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.catalog import Catalog, open_backup, read_catalog, root_name
+from bkctl.repository.catalog import open_backup, read_catalog, root_name
 from bkctl.repository.contents import (
     FileOrigin,
     family_of_file,
@@ -196,7 +196,8 @@ def test_other_folders_are_told_apart(storage: LocalStorage) -> None:
 def test_an_empty_repository_is_empty_and_a_missing_one_an_error(
     storage: LocalStorage, tmp_path: Path
 ) -> None:
-    assert read_catalog(storage) == Catalog.of(storage.url, ())
+    empty = read_catalog(storage)
+    assert (empty.url, empty.backups) == (storage.url, ())
     with pytest.raises(StorageError, match="nowhere"):
         read_catalog(LocalStorage(tmp_path / "nowhere"))
 

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -190,7 +189,7 @@ def test_tables_with_keys_given_up_while_they_were_read_are_not_told_of(
     with TikvStore(tmp_path / "store") as store:
         store.write_record(key, end_ts - 1, b"no record")
     asked = request(tmp_path / "store", tmp_path / "repo", name="n-partial", end_ts=end_ts)
-    source = replace(asked.source, salvages=True)
+    source = structs.replace(asked.source, salvages=True)
     report = take_backup(structs.replace(asked, source=source), Quiet())
     assert [each.keys.start_key for each in report.lost] == [key]
     assert note in report.notes[0]
