@@ -75,7 +75,7 @@ class MergedScan:
             for run in tables.runs(family, lower, upper)
         ]
         # How small its records are, and so how many, is not known before the first window.
-        self._wanted = min(first * len(self._cursors), SCAN_CHUNK)
+        self._wanted = min(first * len(self._cursors), SCAN_CHUNK, _MAX_CHUNK)
         # Records at hand that others may come before, and up to where all were given.
         self._rest: Columns | None = None
         self._passed: Position | None = None
