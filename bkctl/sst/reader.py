@@ -382,9 +382,10 @@ def _read_together(handles: Iterable[BlockHandle], most: int) -> Iterator[list[B
         if not (group and end <= offset <= end + _NEAR and offset + size <= limit):
             if group:
                 yield group
-            group, limit = [], offset + CachedReader.AHEAD
+            group, end, limit = [], offset, offset + CachedReader.AHEAD
         group.append(handle)
-        end, most = offset + size, most - size
+        # What lies between them is read and kept, too.
+        end, most = offset + size, most - (offset + size - end)
         if most <= 0:
             break
     yield group

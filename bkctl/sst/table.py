@@ -38,7 +38,7 @@ FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2
-# On blocks of rows it is a quarter to a half faster than level 3, and within 5 % in size.
+# On blocks of rows it is at least a fifth faster than level 3, and within 5 % in size.
 _ZSTD_LEVEL = 1
 # Records are laid out in blocks once there are so many bytes of them: 32 blocks and up.
 _FLUSH_BYTES = 1 << 20

@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
+from bkctl.sst.reader import FileReader, SstReader
 from bkctl.store.database import Database
 from tests.soak import rounds
 from tests.store.test_column_scan import Store, by_rocksdb, delete_a_range, opened
@@ -75,8 +76,6 @@ def test_values_are_those_that_rocksdb_gets(
 def test_only_blocks_with_wanted_keys_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from bkctl.sst.reader import SstReader
-
     read: list[int] = []
     read_blocks = SstReader.read_blocks
 
@@ -102,6 +101,54 @@ def test_only_blocks_with_wanted_keys_are_read(
             b"old" * 30,
         ]
         assert sum(read) < 70
+
+    opened(store.path, check)
+
+
+def test_older_files_of_level_0_are_read_only_for_keys_that_newer_ones_lack(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store(tmp_path / "store")
+    for night in range(3):
+        store.put([(b"k%04d" % i, b"%d" % night) for i in range(0, 300, night + 1)])
+        store.flush()
+    store.close()
+    files: set[str] = set()
+    read_blocks = SstReader.read_blocks
+
+    def noting(self, *args):
+        files.add(self.name)
+        return read_blocks(self, *args)
+
+    def check(database: Database) -> None:
+        monkeypatch.setattr(SstReader, "read_blocks", noting)
+        assert looked_up(database, [b"k0003", b"k0006"], 1 << 20) == [b"2", b"2"]
+        assert len(files) == 1
+        assert looked_up(database, [b"k0001", b"k0002", b"k0003"], 1 << 20) == [b"0", b"1", b"2"]
+        assert len(files) == 3
+
+    opened(store.path, check)
+
+
+def test_what_lies_between_wanted_blocks_counts_as_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store(tmp_path / "store")
+    store.ingest({b"k%05d" % i: b"value" for i in range(20_000)})
+    store.close()
+    sizes: list[int] = []
+    read_at = FileReader.read_at
+
+    def counting(self, offset, length):
+        sizes.append(length)
+        return read_at(self, offset, length)
+
+    def check(database: Database) -> None:
+        wanted = [b"k%05d" % i for i in range(0, 20_000, 100)]
+        assert looked_up(database, wanted, 20_000) == [b"value"] * 200
+        monkeypatch.setattr(FileReader, "read_at", counting)
+        assert looked_up(database, wanted, 20_000) == [b"value"] * 200
+        assert 0 < max(sizes) < 30_000
 
     opened(store.path, check)
 
