@@ -1,0 +1,34 @@
+"""Groups of options, also within each other, and those that a resumed backup compares."""
+
+from __future__ import annotations
+
+import inspect
+
+from bkctl.commands.backup_options import BackupOptions
+from bkctl.commands.grouping import flattened
+from bkctl.commands.store_options import Recovery, SourceAccess
+from bkctl.store.raft_log_mode import RaftLogMode
+
+
+def test_options_come_back_in_their_groups() -> None:
+    taken = []
+
+    def run(*, asked: BackupOptions) -> None:
+        taken.append(asked)
+
+    command = flattened(run)
+    usual = {name: each.default for name, each in inspect.signature(command).parameters.items()}
+    command(**usual | {"jobs": 3, "allow_minority": True})
+    assert taken == [BackupOptions(jobs=3, access=SourceAccess(allow_minority=True))]
+
+
+def test_what_is_compared_is_written_as_unfinished_backups_have_it() -> None:
+    assert BackupOptions(jobs=3).compared() == {}
+    access = SourceAccess(
+        allow_minority=True, raft_log=RaftLogMode.ALL, recovery=Recovery.POINT_IN_TIME
+    )
+    assert BackupOptions(access=access).compared() == {
+        "allow-minority": True,
+        "raft-log": "all",
+        "recovery": "point-in-time",
+    }
