@@ -38,7 +38,7 @@ SEEK_CHUNK = 64 << 10
 # Each window costs a millisecond or two, whatever its size; each record in it some hundred bytes.
 _MAX_CHUNK = 4 << 20
 _MAX_RECORDS = 32_000
-# Runs take turns in so many steps of a window, or fewer: block by block it takes a tenth longer.
+# Runs take turns in so many steps of a window, or fewer: block by block costs up to 4 % more.
 _STEPS = 6
 _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
 _DELETION, _VALUE, _SINGLE_DELETION = 0, 1, 7
