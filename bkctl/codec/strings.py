@@ -8,7 +8,7 @@ indexing operation.
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import groupby
 from typing import Any
@@ -35,6 +35,11 @@ SLACK = np.zeros(64, np.uint8)
 # To copy so many bytes takes as long as to handle a string by itself.
 _FAR = 4096
 _CACHED = 256 << 10
+# Strings of about one length are handled together: from one of these lengths up to the next.
+_STEPS = (0, 1, 2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1280, 1536)
+_STEP_OF = np.repeat(np.arange(len(_STEPS), dtype=np.uint8), np.diff((*_STEPS, _STEPS[-1] + 1)))
+# So few are done one by one in less time than that takes.
+_HANDFUL = 16
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
@@ -301,6 +306,11 @@ class ByteStrings:
         data = spanned.tobytes()
         return [data[start:end] for start, end in pairs]
 
+    def views(self) -> Iterator[memoryview]:
+        """The strings where they lie."""
+        bounds = map(builtins.slice, self.starts.tolist(), (self.starts + self.lengths).tolist())
+        return map(np.ascontiguousarray(self.data).data.__getitem__, bounds)
+
     def equals(self, others: ByteStrings) -> bool:
         """Whether they are the same strings as others, one for one."""
         return np.array_equal(self.lengths, others.lengths) and np.array_equal(
@@ -370,27 +380,42 @@ def every(data: U8, size: int) -> npt.NDArray[np.void]:
     return found
 
 
+def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int, int | None]]:
+    """The positions of strings of about one length, with the least and the most that may be.
+
+    The most is less than twice the least. It is None for strings that are best handled one by one,
+    as they are long or few. Empty ones are left out.
+    """
+    if strings.width is not None:
+        if strings.width and len(strings):
+            yield slice(None), strings.width, strings.width if strings.width <= _FAR else None
+        return
+    steps = _STEP_OF.take(strings.lengths, mode="clip")
+    order = np.argsort(steps, kind="stable")
+    stops = np.searchsorted(steps.take(order), _STEP_OF.take(_STEPS), side="right").tolist()
+    behind = (*_STEPS[2:], None)
+    for least, limit, start, stop in zip(_STEPS[1:], behind, stops, stops[1:], strict=False):
+        if start < stop:
+            yield order[start:stop], least, limit - 1 if limit and stop - start > _HANDFUL else None
+
+
 def put(data: U8, at: I64, strings: ByteStrings) -> None:
     """Write strings to their places, which do not overlap."""
-    if (strings.width or 0) > _FAR:
-        _put_singly(data, at, strings)
-        return
-    if strings.width is not None:
-        _put_alike(data, at, strings.data, strings.starts, strings.width)
-        return
-    lengths = distinct(strings.lengths)[0]
-    if len(lengths) * 8 > len(strings):
-        _put_singly(data, at, strings)
-        return
-    for length in lengths.tolist():
-        index = np.flatnonzero(strings.lengths == length)
-        _put_alike(data, at[index], strings.data, strings.starts[index], length)
+    for index, least, most in by_length(strings):
+        some, places = strings.take(index), at[index]
+        if most is None:
+            _put_singly(data, places, some)
+        elif some.width is not None:
+            _put_alike(data, places, some.data, some.starts, some.width)
+        else:
+            # The first bytes of each, then the last ones: these overlap.
+            _put_alike(data, places, some.data, some.starts, least)
+            skipped = some.lengths - (most - least)
+            _put_alike(data, places + skipped, some.data, some.starts + skipped, most - least)
 
 
 def _put_alike(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
     """Copy strings of one length; so many at a time as stay in the processor's cache between."""
-    if not length:
-        return
     places, strings, step = every(data, length), every(source, length), _CACHED // length + 1
     for first in range(0, len(at), step):
         places[at[first : first + step]] = strings[starts[first : first + step]]

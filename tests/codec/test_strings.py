@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import itertools
 import operator
+from random import Random
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bkctl.codec.strings import SLACK, ByteStrings, folded, gather
+from bkctl.codec.strings import SLACK, ByteStrings, folded, gather, put
 from tests.soak import rounds
 
 pytestmark = pytest.mark.thorough
@@ -129,3 +130,14 @@ def test_rows_are_folded_without_what_lies_between_them(count):
     rows = np.random.default_rng(count).integers(0, 256, (count, 11), np.uint8)[:, 3:10]
     expected = functools.reduce(operator.xor, rows)
     assert folded(np.bitwise_xor, rows).tolist() == expected.tolist()
+
+
+@pytest.mark.parametrize("most", [1, 3, 40, 300, 2000])
+@pytest.mark.parametrize("count", [5, 3000])
+def test_strings_are_put_to_their_places_and_nowhere_else(most, count):
+    random = Random(most)
+    strings = [random.randbytes(random.randint(0, most)) for _ in range(count)]
+    column = ByteStrings.of(strings)
+    data = np.full(len(column.data) + count, ord("-"), np.uint8)
+    put(data, column.starts + np.arange(count), column)
+    assert data.tobytes() == b"-".join(strings) + b"-"

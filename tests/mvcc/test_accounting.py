@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from functools import reduce
+from operator import add, xor
+from random import Random
+
+import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.codec.crc64 import Crc64Xor, crc64
+from bkctl.codec.crc64 import crc64, xored_crcs
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.accounting import Accounting
-from tests.soak import rounds
 
 CHECK = 0x995DC9BBDF1939FA
 
@@ -29,31 +34,30 @@ def test_the_check_value() -> None:
     assert crc64(b"123456789") == plain_crc64(b"123456789") == CHECK
 
 
-@given(st.lists(st.binary(max_size=40)))
-def test_the_xor_of_checksums_without_a_checksum_each(messages: list[bytes]) -> None:
-    total = Crc64Xor()
-    expected = 0
-    for message in messages:
-        total.add(message)
-        expected ^= plain_crc64(message)
-    assert total.digest() == expected
+@pytest.mark.parametrize("most", [0, 3, 9, 300, 2000, 40_000])
+@pytest.mark.parametrize("count", [1, 2, 301])
+def test_the_xor_of_checksums_without_a_checksum_each(most, count):
+    """Messages shorter than the register, of every step of lengths, and too long for all that."""
+    random = Random(most + count)
+    heads = [random.randbytes(random.randint(0, min(most, 24))) for _ in range(count)]
+    tails = [random.randbytes(random.randint(0, most)) for _ in range(count)]
+    words = np.frombuffer(b"".join(head.ljust(24, b"\0") for head in heads), "<u8").reshape(-1, 3)
+    expected = reduce(xor, map(crc64, map(add, heads, tails)))
+    assert xored_crcs(words, ByteStrings.of(heads).lengths, ByteStrings.of(tails)) == expected
 
 
-@pytest.mark.thorough
-@settings(max_examples=rounds(30, soak=1000))
-@given(st.lists(st.integers(0, 9000), max_size=9), st.integers(0, 9), st.randoms())
-def test_long_messages_count_like_short_ones(sizes: list[int], head: int, random) -> None:  # type: ignore[no-untyped-def]
-    totals = Crc64Xor(), Crc64Xor()
-    expected = 0
-    for number, size in enumerate(sizes):
-        message, total = random.randbytes(size), totals[number % 2]
-        total.add_part(message[:head], len(message[head:]))
-        total.add_part(message[head:], 0)
-        total.add_lengths({size})
-        expected ^= crc64(message)
-        totals[0].merge(totals[1])
-        totals = totals[0], Crc64Xor()
-    assert totals[0].digest() == expected
+def test_one_long_key_does_not_make_all_as_long():
+    keys = [encode(b"k%d" % number) for number in range(5000)] + [encode(bytes(20_000))]
+    columns, singly = Accounting(), Accounting()
+    tracemalloc.start()
+    try:
+        columns.add_entries(ByteStrings.of(keys), ByteStrings.of([b"v"] * len(keys)))
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
+    for key in keys:
+        singly.add_one(key, b"v")
+    assert (columns.total_bytes, columns.crc64xor) == (singly.total_bytes, singly.crc64xor)
 
 
 @given(st.integers(0, 20), st.integers(0, 30), st.integers(1, 20), st.randoms())
