@@ -97,7 +97,7 @@ class ByteStrings:
 
     `width` is the length that all of them have, or None. They may lie in any order in `data`,
     and overlap. `common`, where it is known, tells how many bytes each has in common with the one
-    before it, at their beginnings (or more, where it has as many as it is long); that of the
+    before it, at their beginnings (or more, where that is all of the shorter one); that of the
     first means nothing. `stride` is how far apart they begin, where that is known to be the same
     for all of them. `blocks` are set where they are the values of records that go with the very
     keys they were read with: the stored blocks that these records make up.
@@ -130,6 +130,12 @@ class ByteStrings:
         return cls(np.frombuffer(b"".join(strings), np.uint8), ends - lengths, lengths)
 
     @classmethod
+    def of_rows(cls, rows: U8, lengths: I64) -> ByteStrings:
+        """The first bytes of each row of a matrix, which is in one piece."""
+        count, stride = rows.shape
+        return cls(rows.reshape(-1), np.arange(count) * stride, lengths, stride=stride)
+
+    @classmethod
     def joined(cls, pieces: Sequence[ByteStrings]) -> ByteStrings:
         """All strings of all pieces (each not empty), over one buffer: the stretches they span.
 
@@ -154,7 +160,7 @@ class ByteStrings:
         if len(commons) == len(pieces):
             joined.common = np.concatenate(commons)
             for first in np.cumsum([len(piece) for piece in pieces[:-1]]).tolist():
-                joined.common[first] = _shared(joined[first - 1], joined[first])
+                joined.common[first] = shared_bytes(joined[first - 1], joined[first])
         return joined
 
     def __len__(self) -> int:
@@ -283,7 +289,7 @@ class ByteStrings:
             return np.empty(0, np.uint8)
         if self.width is not None:
             # Copied as wholes: byte by byte takes twice as long, and more for short ones.
-            return as_scalars(self.rows(), "V").view(np.uint8)
+            return np.ascontiguousarray(as_scalars(self.rows(), "V")).view(np.uint8)
         ends = np.cumsum(self.lengths)
         data = np.empty(int(ends[-1]), np.uint8)
         put(data, ends - self.lengths, self)
@@ -317,12 +323,24 @@ class ByteStrings:
             self.padded(), others.padded()
         )
 
+    def shorter(self) -> I64 | int:
+        """Of each string but the first: its length or that of the one before, whichever is less."""
+        return np.minimum(self.lengths[1:], self.lengths[:-1]) if self.width is None else self.width
+
     def ascends(self) -> Mask:
         """Whether each string but the first is above the one before it."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
+        ascends: Mask
+        if self.common is not None:
+            data, starts, common = self.data, self.starts, self.common[1:]
+            here = data.take(starts[1:] + common, mode="clip")
+            ascends = here > data.take(starts[:-1] + common, mode="clip")
+            ended = np.flatnonzero(common >= self.shorter())
+            ascends[ended] = self.lengths[ended + 1] > self.lengths[ended]
+            return ascends
         rows = self.scalars()
-        ascends: Mask = rows[1:] > rows[:-1]
+        ascends = rows[1:] > rows[:-1]
         if self.width is None:
             # Zeros behind a string do not count in a comparison; lengths tell what is longer.
             ascends |= (rows[1:] == rows[:-1]) & (self.lengths[1:] > self.lengths[:-1])
@@ -340,11 +358,12 @@ class ByteStrings:
         """Whether each string but the first is another than the one before it."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
-        if self.common is not None and self.width is not None:
-            same: Mask = self.common[1:] >= self.width
-            return ~same
-        rows = self.scalars()
-        differs: Mask = rows[1:] != rows[:-1]
+        differs: Mask
+        if self.common is not None:
+            differs = self.common[1:] < (self.width or self.lengths[1:])
+        else:
+            rows = self.scalars()
+            differs = rows[1:] != rows[:-1]
         if self.width is None:
             differs |= self.lengths[1:] != self.lengths[:-1]
         return differs
@@ -359,7 +378,7 @@ class ByteStrings:
         return scalars
 
 
-def _shared(left: bytes, right: bytes) -> int:
+def shared_bytes(left: bytes, right: bytes) -> int:
     """How many bytes two strings have in common at their beginnings."""
     pairs = zip(left, right, strict=False)
     return next((i for i, (a, b) in enumerate(pairs) if a != b), min(len(left), len(right)))
@@ -370,7 +389,7 @@ def as_scalars(rows: U8, kind: str) -> npt.NDArray[np.bytes_]:
 
     Rows must not be empty, and each one's bytes side by side.
     """
-    scalars: npt.NDArray[np.bytes_] = rows.view(f"{kind}{rows.shape[1]}").ravel()
+    scalars: npt.NDArray[np.bytes_] = rows.view(f"{kind}{rows.shape[1]}")[:, 0]
     return scalars
 
 

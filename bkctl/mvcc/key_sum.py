@@ -38,12 +38,14 @@ class KeySum:
         start, step = self._seeds[:2]
         # One number stands for all keys as long as they are alike.
         state: U64 = keys.lengths[: 1 if keys.width else None].astype(np.uint64) * start
+        shortest = keys.width or int(keys.lengths.min())
         for number, column in enumerate(_columns(keys)):
             mixed = state ^ column
             mixed *= step
             mixed ^= mixed >> np.uint64(32)
             # Zeros behind a shorter key are none of its own: it counts the same in any batch.
-            state = mixed if keys.width else np.where(keys.lengths > 8 * number, mixed, state)
+            at = 8 * number
+            state = mixed if at < shortest else np.where(keys.lengths > at, mixed, state)
         return np.broadcast_to(state, len(keys))
 
     def add_numbers(self, numbers: U64) -> None:

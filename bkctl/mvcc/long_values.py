@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries import Segment
@@ -118,7 +119,7 @@ class LongValues:
 
     def _look_up(self, keys: ByteStrings) -> StoredValues | None:
         """The values of the first of `keys`, all behind the chunk at hand, without scanning."""
-        if not self._can_look_up or self._scan is None or not keys.width:
+        if not self._can_look_up or self._scan is None:
             return None
         stored = self._scan.lookup(keys, _LOOKUP_BYTES)
         # Whatever cannot be told this way, the scan tells.
@@ -163,23 +164,9 @@ def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
     if wanted.equals(keys.slice(0, count)):
         # Mostly the keys are the same, one for one.
         return np.arange(count)
-    if wanted.width and wanted.width == keys.width:
-        return _find_sorted(wanted, keys)
-    places = {key: i for i, key in enumerate(keys.tolist())}
-    found = [places.get(key, -1) for key in wanted.tolist()]
-    index = np.array(found, np.int64)
-    if (index < 0).any():
-        raise _missing(wanted[int((index < 0).argmax())])
-    return index
-
-
-def _find_sorted(wanted: ByteStrings, keys: ByteStrings) -> I64:
-    """`_find` for keys of one width."""
-    there, sought = keys.scalars(), wanted.scalars()
-    index: I64 = np.minimum(np.searchsorted(there, sought), len(keys) - 1)
-    found = there[index] == sought
-    if not found.all():
-        raise _missing(wanted[int(found.argmin())])
+    index, is_there = search(keys, wanted)
+    if not is_there.all():
+        raise _missing(wanted[int(is_there.argmin())])
     return index
 
 

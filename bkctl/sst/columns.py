@@ -10,7 +10,8 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, U64, ByteStrings, gather
+from bkctl.codec.sorted_strings import first_differences
+from bkctl.codec.strings import I64, U64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
@@ -83,7 +84,7 @@ def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Column
     value_starts += internal.lengths
     values = ByteStrings(data, value_starts, value_lengths.astype(np.int64))
     columns = Columns(internal.trimmed(0, TRAILER_SIZE), internal.words(-TRAILER_SIZE), values)
-    if columns.keys.width:
+    if len(columns):
         columns.is_distinct = _compare(columns.keys, some.shared.astype(np.int64))
     return columns
 
@@ -132,24 +133,26 @@ def user_keys(internal_keys: ByteStrings) -> ByteStrings:
 
 
 def _compare(keys: ByteStrings, shared: I64) -> bool:
-    """Find what keys of one width have in common with those before them; whether all ascend.
+    """Find what keys have in common with those before them; whether all ascend.
 
-    They are one stride apart. `shared` is what an entry says it shares: that may be less.
+    They are one stride apart, their trailers behind them. `shared` is what an entry says it shares:
+    that may be less, or reach into the trailer.
     """
-    assert keys.width is not None
-    common = np.minimum(shared, keys.width - 1)
-    data, before = keys.data, keys.starts[:-1]
-    later, places = data[keys.stride :], before + common[1:]
-    here, there = later.take(places), data.take(places)
+    shorter, common = keys.shorter(), shared
+    np.minimum(common[1:], shorter, out=common[1:])
+    places = keys.starts[:-1] + common[1:]
+    here, there = keys.data[keys.stride :].take(places), keys.data.take(places)
+    ascends = here > there
     # Where the first bytes not shared are equal, more than that is common: a restart, mostly.
-    more = np.flatnonzero(here == there)
+    more = np.flatnonzero((here == there) | (common[1:] == shorter))
     if len(more):
-        left = gather(later, before[more], keys.width)
-        right = gather(data, before[more], keys.width)
-        differs = left != right
-        first = differs.argmax(axis=1)
-        number = np.arange(len(more))
-        here[more], there[more] = left[number, first], right[number, first]
-        common[1:][more] = np.where(differs[number, first], first, keys.width)
+        rows = keys.data.reshape(len(keys), -1)
+        later, earlier = rows.take(more + 1, axis=0), rows.take(more, axis=0)
+        lengths, before = keys.lengths[more + 1], keys.lengths[more]
+        limits = np.minimum(lengths, before)
+        firsts = common[more + 1] = np.minimum(first_differences(later, earlier), limits)
+        places = np.arange(0, later.size, later.shape[1]) + firsts
+        is_above = later.take(places) > earlier.take(places)
+        ascends[more] = np.where(firsts < limits, is_above, lengths > before)
     keys.common = common
-    return bool((here > there).all())
+    return bool(ascends.all())

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
+from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, every, put
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
@@ -117,27 +118,14 @@ def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> Non
 
 def _shared(keys: ByteStrings) -> I64:
     """How many bytes each key has in common with the one before it, at their beginnings."""
+    if keys.common is None:
+        keys = keys.slice(0, len(keys))
+        keys.common = common_with_previous(keys, keys.padded())
+    if not (ascends := keys.ascends()).all():
+        key = keys[int(ascends.argmin()) + 1]
+        raise CorruptionError(f"keys are out of order at {key.hex().upper() or 'an empty one'}")
     shared = np.zeros(len(keys), np.int64)
-    if len(keys) == 1:
-        return shared
-    if keys.common is not None and keys.width:
-        common = np.minimum(keys.common[1:], keys.width - 1)
-        ascends = keys.data[keys.starts[1:] + common] > keys.data[keys.starts[:-1] + common]
-    else:
-        rows = keys.padded()
-        if not rows.shape[1]:
-            raise CorruptionError("keys are out of order: empty ones")
-        common = (rows[1:] != rows[:-1]).argmax(axis=1)
-        number = np.arange(len(common))
-        ascends = rows[1:][number, common] > rows[:-1][number, common]
-    # Keys that differ in their lengths alone differ nowhere in what is padded with zeros.
-    for i in np.flatnonzero(~ascends).tolist():
-        if keys[i + 1] <= keys[i]:
-            raise CorruptionError(f"keys are out of order at {keys[i + 1].hex().upper()}")
-        common[i] = keys.lengths[i]
-    shared[1:] = common
-    if keys.width is None:
-        np.minimum(shared[1:], keys.lengths[:-1], out=shared[1:])
+    np.minimum(keys.common[1:], keys.shorter(), out=shared[1:])
     return shared
 
 

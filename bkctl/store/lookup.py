@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.codec.sorted_strings import search
+from bkctl.codec.strings import I64, ByteStrings
 from bkctl.store.tables import KIND_BITS, Run, Stretch, Tables, records
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
@@ -34,7 +35,7 @@ class Lookup:
         """How many runs were read the last time, and so share the room."""
 
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """The values of `keys`, ascending ones of one width, or of the first of them, at least one.
+        """The values of `keys`, ascending ones, or of the first of them, at least one.
 
         About `plain_bytes` are read, twice that at most, but a block at least of each run of files.
         None where one of the keys has no value that can be found this way. Raises UnreadableError,
@@ -61,10 +62,8 @@ class Lookup:
                 continue
             left -= sum(stretch.blocks.size for stretch in stretches)
             columns = records(stretches)
-            if columns.keys.width != keys.width:
-                return None
             wanted = wanted[wanted < count]
-            rows, is_there = _rows(keys.take(wanted), columns.keys)
+            rows, is_there = search(columns.keys, keys.take(wanted))
             rows, wanted = rows[is_there], wanted[is_there]
             is_newer = columns.trailers[rows] >= newest[wanted]
             rows, wanted = rows[is_newer], wanted[is_newer]
@@ -132,13 +131,6 @@ class Lookup:
 def _newest(run: Run) -> int:
     """No record of a run has a higher sequence number."""
     return max(file.largest_sequence for file in run.files)
-
-
-def _rows(wanted: ByteStrings, keys: ByteStrings) -> tuple[I64, Mask]:
-    """Where each wanted key first stands among `keys`, which ascend, and whether it does."""
-    there, sought = keys.scalars(), wanted.scalars()
-    rows: I64 = np.minimum(np.searchsorted(there, sought), len(there) - 1)
-    return rows, there[rows] == sought
 
 
 def _gathered(found: Sequence[ByteStrings], source: I64, row: I64) -> ByteStrings:

@@ -22,8 +22,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from bkctl.codec.sorted_strings import common_with_previous, first_differences, search, stable_order
 from bkctl.codec.stored_blocks import StoredBlocks, together
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, as_scalars, folded
+from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
 from bkctl.sst.columns import Columns
@@ -44,8 +45,6 @@ _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
 _DELETION, _VALUE, _SINGLE_DELETION = 0, 1, 7
 # To how many records one more is put by looking up its place.
 _MANY = 4
-_LENGTH_SIZE = 4
-_TRAILER_SIZE = _NUMBER_SIZE = 8
 
 
 class MergedScan:
@@ -204,56 +203,52 @@ def merge(pieces: Sequence[Columns]) -> Columns:
 
 def _sorted(pieces: Sequence[Columns]) -> Columns:
     """Merge by sorting all records."""
-    width = max(int(piece.keys.lengths.max()) for piece in pieces)
-    total = sum(map(len, pieces))
-    # Sorted by user key, zeros up to the width, its length, and its trailer: newer is less.
-    rows = np.zeros((total, width + _LENGTH_SIZE + _TRAILER_SIZE), np.uint8)
-    start = 0
-    for piece in pieces:
-        stop = start + len(piece)
-        keys = piece.keys.padded()
-        rows[start:stop, : keys.shape[1]] = keys
-        start = stop
+    rows = _padded([piece.keys for piece in pieces])
     lengths = np.concatenate([piece.keys.lengths for piece in pieces])
     trailers = np.concatenate([piece.trailers for piece in pieces])
-    rows[:, width:-_TRAILER_SIZE] = _big_endian(lengths.astype(np.uint64), _LENGTH_SIZE)
-    rows[:, -_TRAILER_SIZE:] = _big_endian(~trailers, _TRAILER_SIZE)
-    order, is_distinct = _order(rows, width)
+    order = stable_order(rows)
     # Moved into order, as they will be gone through more than once.
-    in_order, stride = rows.take(order, axis=0).ravel(), rows.shape[1]
-    del rows
-    starts = np.arange(total) * stride
-    keys_in_order = ByteStrings(in_order, starts, lengths[order], stride=stride)
+    rows = rows.take(order, axis=0)
+    common = np.zeros(len(rows), np.int64)
+    common[1:] = first_differences(rows[1:], rows[:-1])
+    is_equal = common == rows.shape[1]
+    is_equal[0] = False
+    if has_equal := bool(is_equal.any()):
+        # Of those the shorter key comes first, and of one key the newer record.
+        places = np.flatnonzero(is_equal | np.roll(is_equal, -1))
+        some = order[places]
+        groups = np.cumsum(~is_equal[places])
+        order[places] = some[np.lexsort((~trailers[some], lengths[some], groups))]
+    keys = ByteStrings.of_rows(rows, lengths.take(order))
+    np.minimum(common[1:], keys.shorter(), out=common[1:])
+    keys.common = common
+    return Columns(keys, trailers.take(order), _values_in(order, pieces), not has_equal)
+
+
+def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
+    """The keys of all pieces as rows of one matrix, with zeros behind the shorter ones.
+
+    Those of each piece are at its `places`, or behind those of the piece before.
+    """
+    width = max(keys.width or int(keys.lengths.max()) for keys in pieces)
+    make = np.empty if all(keys.width == width for keys in pieces) else np.zeros
+    rows, start = make((sum(map(len, pieces)), width), np.uint8), 0
+    for number, keys in enumerate(pieces):
+        if (own := keys.padded()).size:
+            at = places[number] if places else slice(start, start + len(own))
+            as_scalars(rows[:, : own.shape[1]], "V")[at] = as_scalars(own, "V")
+        start += len(own)
+    return rows
+
+
+def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
+    """The values of all pieces, by their numbers among those of all, and their blocks."""
     values = ByteStrings.joined([piece.values for piece in pieces]).take(order)
     if any(piece.values.blocks is not None for piece in pieces):
-        places = np.empty(total, np.int64)
-        places[order] = np.arange(total)
+        places = np.empty(len(order), np.int64)
+        places[order] = np.arange(len(order))
         values.blocks = _blocks_among(pieces, places)
-    return Columns(keys_in_order, trailers[order], values, is_distinct)
-
-
-def _order(rows: U8, width: int) -> tuple[I64, bool]:
-    """The numbers of the rows in the order of their bytes; whether the first `width` tell them.
-
-    Only bytes that are not the same in all rows count: so few, mostly, that the first ones of them
-    make up a number that no two rows share.
-    """
-    differs = np.flatnonzero(folded(np.bitwise_or, rows) != folded(np.bitwise_and, rows))
-    first = differs[:_NUMBER_SIZE]
-    some = np.zeros((len(rows), _NUMBER_SIZE), np.uint8)
-    some[:, : len(first)] = rows[:, first]
-    numbers = some.view(">u8").astype(np.uint64).ravel()
-    order = np.argsort(numbers)
-    changes = numbers[order]
-    changes = changes[1:] ^ changes[:-1]
-    if not changes.all():
-        some = rows.take(differs, axis=1) if len(differs) else rows
-        return np.argsort(as_scalars(some, "S"), kind="stable"), False
-    # What differs in bytes behind the first `width` alone may be the same key.
-    of_keys = int(np.searchsorted(first, width))
-    if of_keys == 0:
-        return order, False
-    return order, bool((changes >> np.uint64(8 * (_NUMBER_SIZE - of_keys))).all())
+    return values
 
 
 def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
@@ -271,56 +266,35 @@ def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None
 def _put_among(many: Columns, few: Columns) -> Columns | None:
     """Merge by looking up where each of a few records belongs.
 
-    None where that cannot be told so: keys of several widths, several versions of one key.
+    None where that cannot be told so: of one of their keys there are several among the many.
     """
-    width = many.keys.width
-    if not width or few.keys.width != width:
-        return None
-    keys, few_keys = many.keys.scalars(), few.keys.scalars()
-    at = np.searchsorted(keys, few_keys)
-    same = np.flatnonzero(at < len(keys))
-    same = same[keys[at[same]] == few_keys[same]]
-    behind = at[same] + 1
-    inside = behind < len(keys)
-    if (keys[behind[inside]] == few_keys[same[inside]]).any():
-        return None
-    at[same] += many.trailers[at[same]] > few.trailers[same]
+    at, is_there = search(many.keys, few.keys)
+    if len(same := np.flatnonzero(is_there)):
+        if not many.is_distinct and not np.append(many.keys.differs(), True)[at[same]].all():
+            return None
+        at[same] += many.trailers[at[same]] > few.trailers[same]
     total = len(many) + len(few)
     places = at + np.arange(len(few))
     left = np.ones(total, np.bool_)
     left[places] = False
     order = np.empty(total, np.int64)
-    order[left], order[places] = np.arange(len(many)), np.arange(len(many), total)
+    others = np.flatnonzero(left)
+    order[others], order[places] = np.arange(len(many)), np.arange(len(many), total)
 
     def put(of_many: npt.NDArray[Any], of_few: npt.NDArray[Any]) -> npt.NDArray[Any]:
         return np.concatenate((of_many, of_few)).take(order)
 
-    data = put(keys.view(f"V{width}"), few_keys.view(f"V{width}")).view(np.uint8)
-    in_order = ByteStrings(
-        data, np.arange(total) * width, np.full(total, width), width, stride=width
+    rows = _padded([many.keys, few.keys], [others, places])
+    keys = ByteStrings.of_rows(rows, put(many.keys.lengths, few.keys.lengths))
+    if many.keys.common is None:
+        keys.common = common_with_previous(keys, rows)
+    else:
+        # Only the few, and those behind them, have new neighbours.
+        keys.common = put(many.keys.common, at)
+        new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
+        common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))
+        keys.common[new] = np.minimum(common, np.minimum(keys.lengths[new], keys.lengths[new - 1]))
+    is_distinct = many.is_distinct and few.is_distinct and not len(same)
+    return Columns(
+        keys, put(many.trailers, few.trailers), _values_in(order, [many, few]), is_distinct
     )
-    if many.keys.common is not None:
-        in_order.common = put(many.keys.common, np.zeros(len(few), np.int64))
-        _compare_anew(in_order, places)
-    values = ByteStrings.joined([many.values, few.values])
-    in_order_too = values.take(order)
-    if many.values.blocks is not None or few.values.blocks is not None:
-        all_places = np.concatenate((np.flatnonzero(left), places))
-        in_order_too.blocks = _blocks_among([many, few], all_places)
-    return Columns(in_order, put(many.trailers, few.trailers), in_order_too)
-
-
-def _compare_anew(keys: ByteStrings, places: I64) -> None:
-    """Find what keys at `places`, and those behind them, have in common with the ones before."""
-    rows, common = keys.rows(), keys.common
-    assert common is not None
-    changed = np.zeros(len(keys) + 1, np.bool_)
-    changed[places] = changed[places + 1] = True
-    changed[0] = False
-    new = np.flatnonzero(changed[:-1])
-    differs = rows[new] != rows[new - 1]
-    common[new] = np.where(differs.any(axis=1), differs.argmax(axis=1), rows.shape[1])
-
-
-def _big_endian(numbers: U64, size: int) -> U8:
-    return numbers.astype(">u8").view(np.uint8).reshape(-1, 8)[:, 8 - size :]

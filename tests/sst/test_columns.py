@@ -68,10 +68,14 @@ def test_columns_hold_what_the_blocks_hold(contents: list[tuple[list[Record], in
 
 
 def prefix(left: bytes, right: bytes) -> int:
-    return next((i for i in range(len(left)) if left[i] != right[i]), len(left))
+    shorter = min(len(left), len(right))
+    return next((i for i in range(shorter) if left[i] != right[i]), shorter)
 
 
 numbered = st.sampled_from([0, 1, 2, 255, 256, 257, 65_535]).map(lambda n: b"k%05d" % n)
+
+# What follows a key, its trailer, begins with 1: so does what makes another one longer.
+ragged = st.lists(st.sampled_from([0, 1, 255]), max_size=3).map(lambda end: b"key" + bytes(end))
 
 
 @given(
@@ -79,6 +83,9 @@ numbered = st.sampled_from([0, 1, 2, 255, 256, 257, 65_535]).map(lambda n: b"k%0
         st.tuples(
             st.lists(
                 st.tuples(numbered, st.integers(0, 3), st.just(1), value), min_size=1, max_size=40
+            )
+            | st.lists(
+                st.tuples(ragged, st.integers(0, 3), st.just(1), value), min_size=1, max_size=40
             ),
             st.integers(1, 20),
         ),
@@ -87,7 +94,7 @@ numbered = st.sampled_from([0, 1, 2, 255, 256, 257, 65_535]).map(lambda n: b"k%0
     ),
     st.booleans(),
 )
-def test_what_keys_of_one_width_have_in_common(
+def test_what_keys_have_in_common(
     contents: list[tuple[list[Record], int]], shares_less: bool
 ) -> None:
     blocks = [block_of(content, 1 if shares_less else step) for content, step in contents]

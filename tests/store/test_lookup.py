@@ -16,7 +16,9 @@ from bkctl.store.database import Database
 from tests.soak import rounds
 from tests.store.test_column_scan import Store, by_rocksdb, delete_a_range, opened
 
-keys = st.integers(0, 60).map(lambda n: b"row%04d" % n)
+keys = st.integers(0, 60).map(lambda n: b"row%04d" % n) | st.text(
+    "r\0", min_size=1, max_size=4
+).map(str.encode)
 values = st.binary(max_size=40)
 steps = st.one_of(
     st.tuples(st.just("put"), st.lists(st.tuples(keys, values), min_size=1, max_size=60)),
@@ -162,11 +164,20 @@ def test_what_only_rocksdb_reads_is_not_looked_up(tmp_path: Path) -> None:
     opened(store.path, lambda database: _is_left_alone(database, b"k0150"))
 
 
-def test_keys_of_several_lengths_are_not_looked_up(tmp_path: Path) -> None:
+def test_keys_of_several_lengths_are_looked_up(tmp_path):
     store = Store(tmp_path / "store")
-    store.put([(b"k" * i, b"v") for i in range(1, 30)])
+    store.put([(b"k" + bytes(i), b"v%d" % i) for i in range(30) if i != 7])
     store.close()
-    opened(store.path, lambda database: _is_left_alone(database, b"kkk"))
+
+    def check(database):
+        assert looked_up(database, [b"k", b"k\0\0", b"k" + bytes(29)], 999) == [
+            b"v0",
+            b"v2",
+            b"v29",
+        ]
+        _is_left_alone(database, b"k" + bytes(7))
+
+    opened(store.path, check)
 
 
 def _is_left_alone(database: Database, key: bytes) -> None:

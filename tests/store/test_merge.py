@@ -44,8 +44,9 @@ def common(left: bytes, right: bytes) -> int:
 
 def assert_knows_what_is_common(strings: ByteStrings) -> None:
     pairs = list(pairwise(strings.tolist()))
-    if strings.common is not None:
-        assert strings.common[1:].tolist() == [common(*pair) for pair in pairs]
+    assert strings.common is not None
+    assert strings.common[1:].tolist() == [common(*pair) for pair in pairs]
+    assert strings.ascends().tolist() == [a < b for a, b in pairs]
     assert strings.differs().tolist() == [a != b for a, b in pairs]
 
 
@@ -67,6 +68,7 @@ def test_merged_is_sorted(kind: str, data: st.DataObject) -> None:
     assert [number >> 8 for number in merged.trailers.tolist()] == [n for _, n, _ in expected]
     assert merged.values.tolist() == [value for _, _, value in expected]
     assert_knows_what_is_common(merged.keys)
+    assert not merged.is_distinct or len({key for key, _, _ in records}) == len(records)
     rows = sorted(data.draw(st.sets(st.integers(0, len(records) - 1), min_size=1)))
     thinned = merged.keys.thinned(np.array(rows))
     assert thinned.tolist() == [expected[row][0] for row in rows]

@@ -1,0 +1,55 @@
+"""Sorted columns of byte strings are searched and ordered as lists of them are."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import pairwise
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from bkctl.codec.sorted_strings import common_with_previous, search, stable_order
+from bkctl.codec.strings import ByteStrings
+from tests.soak import rounds
+from tests.sst.test_columns import prefix
+
+# Zeros at their ends, and bytes that are negative where they are taken for signed ones.
+strings = st.lists(st.sampled_from([0, 1, 255]), max_size=4).map(bytes)
+lists = st.lists(strings, min_size=1, max_size=12)
+heads = st.sampled_from([b"", b"p", b"pre\0"])
+
+
+@settings(max_examples=rounds(100, soak=3000))
+@given(heads, lists, heads, lists)
+def test_places_are_those_of_bisection(head, there, other_head, sought):
+    there = sorted(head + each for each in there)
+    sought = sorted(other_head + each for each in sought)
+    at, is_there = search(ByteStrings.of(there), ByteStrings.of(sought))
+    assert at.tolist() == [bisect_left(there, each) for each in sought]
+    assert is_there.tolist() == [each in there for each in sought]
+
+
+@settings(max_examples=rounds(100, soak=3000))
+@given(lists, lists)
+def test_nothing_else_is_found_among_strings_in_no_order(there, sought):
+    at, is_there = search(ByteStrings.of(there), ByteStrings.of(sought))
+    assert all(there[at[i]] == sought[i] for i in is_there.nonzero()[0])
+
+
+@settings(max_examples=rounds(100, soak=3000))
+@given(heads, lists)
+def test_rows_are_ordered_and_equal_ones_stay_in_theirs(head, some):
+    rows = ByteStrings.of([head + each for each in some]).padded()
+    assert stable_order(rows).tolist() == sorted(range(len(rows)), key=lambda i: bytes(rows[i]))
+
+
+@settings(max_examples=rounds(100, soak=3000))
+@given(lists, st.integers(0, 2))
+def test_what_neighbours_share_tells_how_they_compare(some, cut):
+    column = ByteStrings.of([each + b"\xff\0"[:cut] for each in some])
+    column.common = common_with_previous(column, column.padded())
+    assert column.common[1:].tolist() == [prefix(*each) for each in pairwise(column.tolist())]
+    if len(column.data):
+        rests = column.trimmed(0, cut)
+        assert rests.ascends().tolist() == [a < b for a, b in pairwise(some)]
+        assert rests.differs().tolist() == [a != b for a, b in pairwise(some)]
