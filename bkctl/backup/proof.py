@@ -31,7 +31,7 @@ from bkctl.sst.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.lineage import FAMILY, Newest
 from bkctl.store.manifest import outline
 from bkctl.store.source import Source
-from bkctl.store.tables import KIND_BITS
+from bkctl.store.stretches import KIND_BITS
 
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base
@@ -150,7 +150,8 @@ def was_put_back(source: Source, then: Lineage) -> bool:
 def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
     """The records of a file, some at a time."""
     # They bring numpy, which is not wanted where there is no base.
-    from bkctl.store.tables import Stretch, Table, records
+    from bkctl.store.stretches import records
+    from bkctl.store.tables import Table
 
     table = Table(source.open_live(file), file)
     try:
@@ -158,7 +159,7 @@ def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
         while first < len(table):
             blocks = table.read(first, len(table), _CHUNK)
             first += len(blocks)
-            yield records([Stretch(blocks, table.sequence)])
+            yield records([blocks])
     finally:
         table.close()
 

@@ -137,25 +137,18 @@ class ByteStrings:
 
     @classmethod
     def joined(cls, pieces: Sequence[ByteStrings]) -> ByteStrings:
-        """All strings of all pieces (each not empty), over one buffer: the stretches they span.
+        """All strings of all pieces (each not empty), over one buffer.
 
-        What they have in common with those before them stays known.
+        Where they are in several, it has the stretches that they span. What they have in common
+        with those before them stays known.
         """
         if len(pieces) == 1:
             return pieces[0]
-        buffers: list[U8] = []
-        starts: list[I64] = []
-        offset = 0
-        # Pieces of one buffer may each span nearly all of it.
-        for _, group in groupby(pieces, key=lambda piece: id(piece.data)):
-            of_one = list(group)
-            low = min(int(piece.starts.min()) for piece in of_one)
-            high = max(int((piece.starts + piece.lengths).max()) for piece in of_one)
-            buffers.append(of_one[0].data[low:high])
-            starts += [piece.starts - low + offset for piece in of_one]
-            offset += high - low
+        data, starts = pieces[0].data, [piece.starts for piece in pieces]
+        if any(piece.data is not data for piece in pieces):
+            data, starts = _spanned(pieces)
         lengths = np.concatenate([piece.lengths for piece in pieces])
-        joined = cls(np.concatenate((*buffers, SLACK)), np.concatenate(starts), lengths)
+        joined = cls(data, np.concatenate(starts), lengths)
         commons = [piece.common for piece in pieces if piece.common is not None]
         if len(commons) == len(pieces):
             joined.common = np.concatenate(commons)
@@ -283,6 +276,14 @@ class ByteStrings:
         compact.blocks = self.blocks
         return compact
 
+    def moved(self, data: U8, start: int) -> ByteStrings:
+        """The same strings, their buffer copied into another one from `start` on."""
+        data[start : start + len(self.data)] = self.data
+        starts = self.starts + start
+        moved = ByteStrings(data, starts, self.lengths, self.width, self.common, self.stride)
+        moved.blocks = self.blocks
+        return moved
+
     def side_by_side(self) -> U8:
         """All their bytes, one string's behind the other's."""
         if not len(self) or self.width == 0:
@@ -376,6 +377,22 @@ class ByteStrings:
         scalars: npt.NDArray[np.bytes_]
         scalars = np.ndarray((len(self),), kind, self.data, start, (self.stride,))
         return scalars
+
+
+def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:
+    """One buffer of the stretches that pieces span, and where the strings of each begin in it."""
+    buffers: list[U8] = []
+    starts: list[I64] = []
+    offset = 0
+    # Pieces of one buffer may each span nearly all of it.
+    for _, group in groupby(pieces, key=lambda piece: id(piece.data)):
+        of_one = list(group)
+        low = min(int(piece.starts.min()) for piece in of_one)
+        high = max(int((piece.starts + piece.lengths).max()) for piece in of_one)
+        buffers.append(of_one[0].data[low:high])
+        starts += [piece.starts - low + offset for piece in of_one]
+        offset += high - low
+    return np.concatenate((*buffers, SLACK)), starts
 
 
 def shared_bytes(left: bytes, right: bytes) -> int:

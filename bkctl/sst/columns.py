@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 from msgspec import Struct
 
@@ -64,7 +62,7 @@ def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Column
     """
     data = blocks.data
     # Read in order, it comes into the processor's cache at once; what follows jumps about in it.
-    data[::_CACHE_LINE].sum(dtype=np.uint8)
+    data[blocks.start : blocks.stop : _CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
     width = int(entries.key_lengths.max())
     if width > MAX_KEY_SIZE or width * entries.shared.size > _MAX_UNFOLDED:
@@ -89,9 +87,9 @@ def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Column
     return columns
 
 
-def row_counts(columns: Columns, sizes: Sequence[int]) -> I64:
-    """How many of the records that `decode_blocks` made of blocks of these sizes came from each."""
-    starts = np.cumsum([PADDING, *sizes[:-1]])
+def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:
+    """How many of the records that `decode_blocks` made of some blocks came from each."""
+    starts = np.cumsum([blocks.start, *blocks.sizes[:-1]])
     # Values, even empty ones, lie in their blocks, which have something behind them.
     firsts = np.searchsorted(columns.values.starts, starts)
     return np.diff(firsts, append=len(columns))

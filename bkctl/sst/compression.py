@@ -17,7 +17,7 @@ from __future__ import annotations
 import bz2
 import struct
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable
 from functools import cached_property
 
 import cramjam
@@ -25,11 +25,11 @@ import lz4.block
 import snappy
 import zstandard
 
+from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.process.shortage import starved
 from bkctl.sst.format import BLOCK_TRAILER_SIZE
-from bkctl.sst.plain_blocks import PlainBlocks
 
 NONE = 0
 SNAPPY = 1
@@ -72,6 +72,9 @@ _FAILURES = (
     ValueError,
     OverflowError,
 )
+
+Body = tuple[int, bytes | memoryview]
+"""A codec, and a bare stream of it."""
 
 
 class Decompressor:
@@ -118,26 +121,27 @@ class Decompressor:
             raise CorruptionError(f"the {name} block declares {size} bytes and holds {len(plain)}")
         return plain
 
-    def decompress_blocks(
-        self, stored: Sequence[memoryview], plain_bytes: int, limit: int
-    ) -> PlainBlocks:
-        """Decompress blocks, each with its trailer, until they come to `plain_bytes`.
+    def bodies(
+        self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
+    ) -> tuple[list[Body], list[int]]:
+        """What `put` takes of blocks, and their plain sizes, until those come to `plain_bytes`.
 
-        Each is held to what `decompress` holds it to. Nearly all are of lz4 or zstd, and of 128
-        bytes to 2 MiB: those are decompressed to their places, in few steps.
+        Nearly all are of lz4 or zstd, and of 128 bytes to 2 MiB. Others are decompressed here, and
+        CorruptionError is raised for those only.
         """
         sizes: list[int] = []
-        # Of each block the stream and its codec, or the plain block.
-        bodies: list[tuple[int, bytes | memoryview]] = []
+        bodies: list[Body] = []
         most = min(limit, _MAX_USUAL) if self._sized and not self._dictionary else -1
         for block in stored:
-            codec, size, start = block[-_TRAILER], block[0] - 0x80 + (block[1] << 7), 2
+            data, start, stop = block.buffer, block.start + 2, block.stop - _TRAILER
+            codec, low = data[stop], data[start - 2]
+            size = low - 0x80 + (data[start - 1] << 7)
             if size >= 1 << 14:
-                size, start = size + (block[2] - 1 << 14), 3
-            if codec in _USUAL and block[0] >= 0x80 and size <= most:
-                bodies.append((codec, block[start:-_TRAILER]))
+                size, start = size + (data[start] - 1 << 14), start + 1
+            if codec in _USUAL and low >= 0x80 and size <= most:
+                bodies.append((codec, data[start:stop]))
             else:
-                payload = block[:-_TRAILER]
+                payload = data[block.start : stop]
                 made = payload if codec == NONE else self.decompress(codec, payload, limit)
                 size = len(made)
                 bodies.append((NONE, made))
@@ -145,14 +149,13 @@ class Decompressor:
             plain_bytes -= size
             if plain_bytes <= 0:
                 break
-        plain = PlainBlocks.empty(sizes)
-        for block, (codec, body), place in zip(stored, bodies, plain, strict=False):
-            if not self._put(codec, body, place):
-                place[:] = self.decompress(codec, block[:-_TRAILER], limit)
-        return plain
+        return bodies, sizes
 
-    def _put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
-        """Decompress a stream to its place, which it has to fill; whether that went well."""
+    def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
+        """Decompress a stream to its place, which it has to fill; whether that went well.
+
+        Where it did not, `decompress` has the last word.
+        """
         size = len(place)
         try:
             if codec == ZSTD:
@@ -164,7 +167,7 @@ class Decompressor:
                 is_bare = _U32.unpack_from(body)[0] != size
                 return is_bare and _lz4_into(body, place, size) == size
         except (*_FAILURES, struct.error, cramjam.DecompressionError):
-            return False  # the long way says what is wrong
+            return False
         return True
 
     def _declared(

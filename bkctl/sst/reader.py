@@ -35,6 +35,7 @@ from bkctl.sst.format import (
     parse_footer,
 )
 from bkctl.sst.index import TWO_LEVEL, WITH_FIRST_KEY, IndexEntry, IndexShape, index_entries
+from bkctl.sst.packed_blocks import PackedBlocks
 from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.properties import TableProperties, parse_properties, without_global_seqno
 from bkctl.sst.source import CachedReader, FileReader, RandomReader
@@ -154,35 +155,28 @@ class SstReader:
         with located(self.name, handle.offset):
             return self._plain_data(handle)
 
-    def read_blocks(
-        self,
-        handles: Sequence[BlockHandle],
-        plain_bytes: int,
-        stored: list[StoredBlock | None] | None = None,
-    ) -> PlainBlocks:
-        """Return data blocks, which are in the order of the file, as `read_block` does.
+    def read_blocks(self, handles: Sequence[BlockHandle], plain_bytes: int) -> PlainBlocks:
+        """Return the blocks that `fetch_blocks` gives, decompressed."""
+        return self.fetch_blocks(handles, plain_bytes).plain()
+
+    def fetch_blocks(
+        self, handles: Sequence[BlockHandle], plain_bytes: int, *, for_reuse: bool = False
+    ) -> PackedBlocks:
+        """Return data blocks, which are in the order of the file, their checksums verified.
 
         The file is read in few reads. The blocks end early, but never before the first, once they
-        come to `plain_bytes`, as they are stored or plain. To `stored` each is added as it is, None
-        where other files cannot have it so.
+        come to `plain_bytes`, as they are stored or plain. `for_reuse` they tell their codec, if
+        other files can have them as they are.
         """
-        codec = "" if stored is None else self._common_codec
-        checked = self._checked(handles, plain_bytes, codec)
+        stored = self._checked(handles, plain_bytes, self._common_codec if for_reuse else "")
         try:
-            plain = self._data_codec.decompress_blocks(
-                [block.view for block in checked], plain_bytes, MAX_BLOCK_SIZE
-            )
+            bodies, sizes = self._data_codec.bodies(stored, plain_bytes, MAX_BLOCK_SIZE)
         except CorruptionError:
-            for handle in handles[: len(checked)]:
+            for handle in handles[: len(stored)]:
                 self.read_block(handle)  # which says where
             raise
-        if stored is not None:
-            # The last byte has marks of what not every reader knows, as a hash index.
-            stored += [
-                block if codec and content and not content[-1] else None
-                for block, content in zip(checked, plain, strict=False)
-            ]
-        return plain
+        del stored[len(sizes) :]
+        return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
         """Sound blocks as they are stored, with crc32c; the first that come to `most` bytes."""

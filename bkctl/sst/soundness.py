@@ -286,7 +286,7 @@ class SstCheck:
             return 0
         if not _is_usual(columns):
             return 0
-        counts = row_counts(columns, blocks.sizes).tolist()
+        counts = row_counts(columns, blocks).tolist()
         keys, values = columns.keys, columns.values
         self._count(len(columns), int(keys.lengths.sum()), int(values.lengths.sum()))
         stop = 0

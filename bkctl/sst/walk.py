@@ -16,7 +16,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.plain_blocks import PADDING, PlainBlocks
+from bkctl.sst.plain_blocks import PlainBlocks
 
 _MAX_RUN = 1024
 _FEW_CELLS = 1 << 16
@@ -58,7 +58,7 @@ def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
     """Where each run of entries starts and stops, from the restart arrays of all blocks."""
     data, sizes = blocks.data, np.array(blocks.sizes, np.int64)
     u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
-    ends = PADDING + np.cumsum(sizes)
+    ends = blocks.start + np.cumsum(sizes)
     starts = ends - sizes
     if (sizes < 8).any():
         raise CorruptionError("a block is too short to be one")

@@ -21,7 +21,8 @@ from bkctl.store.lookup import Lookup
 from bkctl.store.merge import SCAN_CHUNK, SEEK_CHUNK, MergedScan
 from bkctl.store.row_scan import RowScan
 from bkctl.store.scan import RecordScan
-from bkctl.store.tables import Tables, UnreadableError
+from bkctl.store.stretches import UnreadableError
+from bkctl.store.tables import Tables
 from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.stored import StoredValues
 

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64
 from bkctl.errors import CorruptionError
 from bkctl.sst.columns import Columns, row_counts
+from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.unfold import Suffixes
-from bkctl.store.tables import Run, Stretch, Table, Tables, records
+from bkctl.store.stretches import Stretch, records, sizes_of
+from bkctl.store.tables import Run, Table, Tables
 
 MAX_TRAILER = (1 << 64) - 1
 # Of runs of which less was read, all is decoded together.
@@ -102,17 +103,17 @@ class Cursor:
         self._table = None
 
     def _read_blocks(self, table: Table, level: int) -> None:
-        stored: list[StoredBlock | None] = []
         # Records that were flushed have sequence numbers: no block of them serves as it is.
         is_flushed = level == 0 and table.sequence is None
         is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
-        blocks = table.read(self._block, self._planned, most, stored if is_reused else None)
-        self._ratio = blocks.size / table.stored_bytes(self._block, self._block + len(blocks))
-        self._block += len(blocks)
-        self._planned, self._stored_bytes = self._block, 0
-        self.size += blocks.size
-        self.stretches.append(Stretch(blocks, table.sequence, stored or [None] * len(blocks)))
+        stretch = table.read(self._block, self._planned, most, for_reuse=is_reused)
+        size, stop = stretch.size, self._block + len(stretch)
+        self._ratio = size / table.stored_bytes(self._block, stop)
+        self._block = self._planned = stop
+        self._stored_bytes = 0
+        self.size += size
+        self.stretches.append(stretch)
 
     def decode_to(self, first: Position, last: Position) -> None:
         """Take note of the first and the last record that were decoded; see `decoded`."""
@@ -123,37 +124,48 @@ class Cursor:
 
 
 def decoded(
-    cursors: Sequence[Cursor], suffixes: Suffixes | None
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None
 ) -> tuple[list[Columns], list[Columns]]:
     """The records that were read and not decoded yet: pieces in order, and such that are in none.
 
-    Raises UnreadableError, CorruptionError.
+    The values of all lie in one buffer, and those of `rest` are moved there. Raises
+    UnreadableError, CorruptionError.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
-    small = [cursor for cursor in read if cursor.size < _SMALL]
+    if not read:
+        return [], []
     groups = [[cursor] for cursor in read if cursor.size >= _SMALL]
+    if small := [cursor for cursor in read if cursor.size < _SMALL]:
+        groups.append(small)
+    sizes = [sizes_of(_stretches(group)) for group in groups]
+    rooms = PlainBlocks.sharing(sizes, 0 if rest is None else len(rest.values.data))
+    if rest is not None:
+        rest.values = rest.values.moved(rooms[-1].data, rooms[-1].stop)
     in_order: list[Columns] = []
     mixed: list[Columns] = []
-    for group in (*groups, small):
-        columns = _decode(group, suffixes) if group else None
-        if columns is not None:
+    for group, room in zip(groups, rooms, strict=True):
+        if (columns := _decode(group, suffixes, room)) is not None:
             (in_order if len(group) == 1 or columns.is_distinct else mixed).append(columns)
     return in_order, mixed
 
 
-def _decode(cursors: Sequence[Cursor], suffixes: Suffixes | None) -> Columns | None:
+def _stretches(cursors: Sequence[Cursor]) -> list[Stretch]:
+    return [stretch for cursor in cursors for stretch in cursor.stretches]
+
+
+def _decode(
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks
+) -> Columns | None:
     """What was read of some runs, one run behind the other; None if no record is wanted."""
-    stretches = [stretch for cursor in cursors for stretch in cursor.stretches]
-    columns = records(stretches, suffixes)
-    blocks = [sum(len(stretch.blocks) for stretch in cursor.stretches) for cursor in cursors]
+    columns = records(_stretches(cursors), suffixes, room)
+    blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
     for cursor in cursors:
         cursor.stretches, cursor.size = [], 0
     if not len(columns):
         return None
     stops = np.array([len(columns)])
     if len(cursors) > 1:
-        counts = row_counts(columns, [size for each in stretches for size in each.blocks.sizes])
-        stops = np.cumsum(counts)[np.cumsum(blocks) - 1]
+        stops = np.cumsum(row_counts(columns, room))[np.cumsum(blocks) - 1]
     starts = np.concatenate(([0], stops[:-1]))
     _check_order(columns, starts)
     there = np.flatnonzero(starts < stops)

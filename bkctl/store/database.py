@@ -150,7 +150,8 @@ class Database:
 
         They must be those that RocksDB has open, and nothing may be in memory beside them.
         """
-        from bkctl.store.tables import Tables, UnreadableError
+        from bkctl.store.stretches import UnreadableError
+        from bkctl.store.tables import Tables
 
         if self._tables is None:
             self._tables = Tables(self._db_dir)

@@ -19,7 +19,8 @@ from bkctl.store.database import Database
 from bkctl.store.memory_scan import MemoryScan
 from bkctl.store.merge import SEEK_CHUNK, MergedScan
 from bkctl.store.scan import RecordScan
-from bkctl.store.tables import Tables, UnreadableError
+from bkctl.store.stretches import UnreadableError
+from bkctl.store.tables import Tables
 from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.manifest import FOLDER
 

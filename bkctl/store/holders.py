@@ -16,7 +16,8 @@ from hashlib import blake2b
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.store.database import Database
 from bkctl.store.manifest import LiveFile
-from bkctl.store.tables import Stretch, Table, UnreadableError, records
+from bkctl.store.stretches import UnreadableError, records
+from bkctl.store.tables import Table
 
 SIZE = 16
 # Less is read as quickly as it is looked at.
@@ -58,7 +59,7 @@ def _has_records(table: Table, file: LiveFile, lower: bytes, upper: bytes) -> bo
     if stop - first > _FEW_BLOCKS:
         return True  # no key of one that lies between others is outside
     for number in range(first, stop):
-        keys = records([Stretch(table.read(number, number + 1, 1), table.sequence)]).keys
+        keys = records([table.read(number, number + 1, 1)]).keys
         found = bisect_left(range(len(keys)), lower, key=keys.__getitem__)
         if found < len(keys) and keys[found] < upper:
             return True

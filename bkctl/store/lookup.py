@@ -14,7 +14,8 @@ import numpy as np
 
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
-from bkctl.store.tables import KIND_BITS, Run, Stretch, Tables, records
+from bkctl.store.stretches import KIND_BITS, Stretch, records
+from bkctl.store.tables import Run, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
 
@@ -60,7 +61,7 @@ class Lookup:
             stretches, count = self._read(run, largest, listed[:count], wanted, room)
             if not stretches:
                 continue
-            left -= sum(stretch.blocks.size for stretch in stretches)
+            left -= sum(stretch.size for stretch in stretches)
             columns = records(stretches)
             wanted = wanted[wanted < count]
             rows, is_there = search(columns.keys, keys.take(wanted))
@@ -121,7 +122,7 @@ class Lookup:
             if not blocks:
                 continue
             content = table.read_single(blocks, left)
-            stretches.append(Stretch(content, table.sequence))
+            stretches.append(content)
             if len(content) < len(blocks):
                 return stretches, firsts[len(content)]
             left -= content.size

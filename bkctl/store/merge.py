@@ -30,7 +30,8 @@ from bkctl.process import heartbeat
 from bkctl.sst.columns import Columns
 from bkctl.sst.unfold import Suffixes
 from bkctl.store.cursor import Cursor, Position, decoded, position
-from bkctl.store.tables import KIND_BITS, Tables, UnreadableError
+from bkctl.store.stretches import KIND_BITS, UnreadableError
+from bkctl.store.tables import Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
 
@@ -105,7 +106,7 @@ class MergedScan:
         """The next records of all runs in order; None where there are none up to its end."""
         self._read()
         size = sum(cursor.size for cursor in self._cursors)
-        in_order, mixed = decoded(self._cursors, self._suffixes)
+        in_order, mixed = decoded(self._cursors, self._suffixes, self._rest)
         self._wanted = min(4 * self._wanted, _MAX_CHUNK)
         if count := sum(map(len, (*in_order, *mixed))):
             self._wanted = min(self._wanted, size * _MAX_RECORDS // count)

@@ -18,7 +18,8 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import data_entries, kind_name
 from bkctl.sst.damage import located
-from bkctl.store.tables import KIND_BITS, Run, Tables, UnreadableError
+from bkctl.store.stretches import KIND_BITS, UnreadableError
+from bkctl.store.tables import Run, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
 
@@ -81,7 +82,7 @@ def _records(tables: Tables, run: Run, lower: bytes, upper: bytes) -> Iterator[_
         block, stop = tables.open(file).blocks(lower, upper)
         while block < stop:
             table = tables.open(file)  # a file that was not used for long is closed
-            content = table.read(block, stop, _READ_BYTES)
+            content = table.read(block, stop, _READ_BYTES).blocks.plain()
             for number, plain in enumerate(content, block):
                 with located(file.name, table.offset_of(number)):
                     records = _decoded(bytes(plain), table.sequence)

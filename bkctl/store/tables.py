@@ -16,19 +16,14 @@ from functools import cached_property
 from hashlib import blake2b
 from pathlib import Path
 
-import numpy as np
-from msgspec import Struct, field
+from msgspec import Struct
 
 from bkctl.codec.log import read_blocks
-from bkctl.codec.stored_blocks import StoredBlock, StoredBlocks
-from bkctl.errors import BkctlError
-from bkctl.sst.columns import Columns, decode_blocks, row_counts
 from bkctl.sst.format import BlockHandle
-from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.properties import EXTERNAL_VERSION
 from bkctl.sst.reader import RANGE_DELETIONS, FileReader, SstReader
-from bkctl.sst.unfold import Suffixes
 from bkctl.store.manifest import LiveFile, ManifestState, read_manifest
+from bkctl.store.stretches import Stretch, UnreadableError
 from bkctl.store.view_files import ViewFiles, own_manifest
 
 # What is kept of an open file is its index: about 100 bytes a block.
@@ -38,14 +33,6 @@ _OPEN_BLOCKS = 1 << 17
 _WITH_TAILS = 32
 _GLOBAL_SEQNO_VERSION = 2
 _TAIL_SIZE = 16 << 10
-KIND_BITS = 8
-_KIND_MASK = 0xFF
-# Sequence number 0, a value.
-_PLAIN_TRAILER = 1
-
-
-class UnreadableError(BkctlError):
-    """Something that only RocksDB can read, or that it has to judge."""
 
 
 class Table:
@@ -139,74 +126,21 @@ class Table:
         """The block's size as stored, in bytes."""
         return self._sizes[block]
 
-    def read(
-        self,
-        first: int,
-        stop: int,
-        plain_bytes: int,
-        stored: list[StoredBlock | None] | None = None,
-    ) -> PlainBlocks:
-        """The plain blocks `[first, stop)`, or fewer, one at least, where they reach `plain_bytes`.
+    def read(self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False) -> Stretch:
+        """The blocks `[first, stop)`, or fewer, one at least, where they reach `plain_bytes`.
 
-        `stored` is as for `SstReader.read_blocks`. Raises CorruptionError, StorageError.
+        See `SstReader.fetch_blocks`. Raises CorruptionError, StorageError.
         """
         # Blocks are hardly ever larger as stored than plain.
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
         handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
-        return self._sst.read_blocks(handles, plain_bytes, stored)
+        blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=for_reuse)
+        return Stretch(blocks, self.sequence)
 
-    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> PlainBlocks:
+    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> Stretch:
         """As `read`, of single blocks, by their ascending numbers."""
         handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
-        return self._sst.read_blocks(handles, plain_bytes)
-
-
-class Stretch(Struct, frozen=True):
-    """Plain blocks of one file, and what `Table.sequence` says of it.
-
-    `stored` are the same blocks as `SstReader.read_blocks` has them stored, where that is wanted.
-    """
-
-    blocks: PlainBlocks
-    sequence: int | None
-    stored: list[StoredBlock | None] = field(default_factory=list)
-
-
-def records(stretches: Sequence[Stretch], wanted: Suffixes | None = None) -> Columns:
-    """The records of stretches that follow each other in key order.
-
-    Those that are not `wanted` may be left out. Raises UnreadableError, CorruptionError.
-    """
-    blocks = PlainBlocks.joined([stretch.blocks for stretch in stretches])
-    columns = decode_blocks(blocks, wanted)
-    if wanted is None:
-        # Before they get the sequence numbers that files do not have in them.
-        columns.values.blocks = _stored_blocks(columns, stretches, blocks)
-    if any(stretch.sequence is not None for stretch in stretches):
-        counts = [len(stretch.blocks) for stretch in stretches]
-        ingested = np.repeat([stretch.sequence is not None for stretch in stretches], counts)
-        sequences = np.array([stretch.sequence or 0 for stretch in stretches], np.uint64)
-        rows = row_counts(columns, blocks.sizes)
-        if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
-            raise UnreadableError("an ingested file's records have sequence numbers")
-        trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
-        columns.trailers |= np.repeat(trailers, rows)
-    return columns
-
-
-def _stored_blocks(
-    columns: Columns, stretches: Sequence[Stretch], blocks: PlainBlocks
-) -> StoredBlocks | None:
-    """The blocks that a file made to be ingested may have: of values with sequence number 0."""
-    stored = [block for stretch in stretches for block in stretch.stored]
-    if not any(stored) or not (is_plain := columns.trailers == _PLAIN_TRAILER).any():
-        return None
-    counts = row_counts(columns, blocks.sizes)
-    firsts = np.cumsum(counts) - counts
-    are_plain = np.logical_and.reduceat(is_plain, firsts).tolist()
-    index = [i for i, block in enumerate(stored) if block and are_plain[i]]
-    kept = [block for block, plain in zip(stored, are_plain, strict=True) if block and plain]
-    return StoredBlocks(kept, firsts[index], counts[index]) if kept else None
+        return Stretch(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
 
 
 def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:

@@ -14,7 +14,7 @@ import pytest
 
 from bkctl.store import column_scan
 from bkctl.store.column_scan import ColumnScan
-from bkctl.store.tables import UnreadableError
+from bkctl.store.stretches import UnreadableError
 from tests.lives.inline import inline
 
 

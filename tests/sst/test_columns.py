@@ -63,7 +63,7 @@ def by_columns(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]
 def test_columns_hold_what_the_blocks_hold(contents: list[tuple[list[Record], int]]) -> None:
     blocks = [block_of(content, interval) for content, interval in contents]
     assert by_columns(blocks) == one_by_one(blocks)
-    counts = row_counts(decode_blocks(PlainBlocks.of(blocks)), list(map(len, blocks)))
+    counts = row_counts(decode_blocks(PlainBlocks.of(blocks)), PlainBlocks.of(blocks))
     assert counts.tolist() == [len(content) for content, _ in contents]
 
 

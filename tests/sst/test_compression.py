@@ -11,9 +11,12 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
 from bkctl.sst import compression
 from bkctl.sst.compression import Decompressor
+from bkctl.sst.format import BlockHandle
+from bkctl.sst.packed_blocks import PackedBlocks
 from tests.sst.table_builder import pack, varints
 
 PLAIN = b"some text, some text, some more text; " * 40
@@ -149,7 +152,7 @@ def test_bzip2_streams_are_those_of_the_standard_library() -> None:
 def test_a_block_is_held_to_its_size_however_long_that_is_written(codec, size):
     def read(declared, limit):
         content = compressed(codec, bytes(size), declared) + bytes([codec]) + bytes(4)
-        (plain,) = Decompressor(2).decompress_blocks([memoryview(content)], 1, limit)
+        (plain,) = all_at_once([content], limit)
         return plain
 
     assert read(size, size) == bytes(size)
@@ -158,12 +161,20 @@ def test_a_block_is_held_to_its_size_however_long_that_is_written(codec, size):
             read(declared, limit)
 
 
+def all_at_once(contents, limit):
+    stored = [StoredBlock("", memoryview(content), 0, len(content)) for content in contents]
+    codec, handles = Decompressor(2), [BlockHandle(0, 0)] * len(stored)
+    return PackedBlocks(
+        "a.sst", handles, stored, codec, *codec.bodies(stored, 1 << 30, limit)
+    ).plain()
+
+
 def one_of_many(codec, payload):
     """What becomes of a payload between two sound blocks: its plain bytes, or None if refused."""
     sound = memoryview(compressed(compression.LZ4, PLAIN, len(PLAIN)) + bytes([4, 0, 0, 0, 0]))
     stored = [sound, memoryview(bytes(payload) + bytes([codec, 0, 0, 0, 0])), sound]
     try:
-        before, plain, behind = Decompressor(2).decompress_blocks(stored, 1 << 30, LIMIT)
+        before, plain, behind = all_at_once(stored, LIMIT)
     except CorruptionError:
         return None
     assert before == behind == PLAIN

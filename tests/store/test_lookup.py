@@ -79,10 +79,10 @@ def test_only_blocks_with_wanted_keys_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[int] = []
-    read_blocks = SstReader.read_blocks
+    fetch_blocks = SstReader.fetch_blocks
 
     def counting(self: SstReader, *args: object):
-        blocks = read_blocks(self, *args)  # type: ignore[arg-type]
+        blocks = fetch_blocks(self, *args)  # type: ignore[arg-type]
         read.append(len(blocks))
         return blocks
 
@@ -93,7 +93,7 @@ def test_only_blocks_with_wanted_keys_are_read(
 
     def check(database: Database) -> None:
         wanted = [b"k%05d" % i for i in range(0, 20_000, 400)]
-        monkeypatch.setattr(SstReader, "read_blocks", counting)
+        monkeypatch.setattr(SstReader, "fetch_blocks", counting)
         assert looked_up(database, wanted, 1 << 20) == [b"new"] * 50
         # None of the lower level, where a block has one record.
         assert sum(read) < 60
@@ -116,14 +116,14 @@ def test_older_files_of_level_0_are_read_only_for_keys_that_newer_ones_lack(
         store.flush()
     store.close()
     files: set[str] = set()
-    read_blocks = SstReader.read_blocks
+    fetch_blocks = SstReader.fetch_blocks
 
     def noting(self, *args):
         files.add(self.name)
-        return read_blocks(self, *args)
+        return fetch_blocks(self, *args)
 
     def check(database: Database) -> None:
-        monkeypatch.setattr(SstReader, "read_blocks", noting)
+        monkeypatch.setattr(SstReader, "fetch_blocks", noting)
         assert looked_up(database, [b"k0003", b"k0006"], 1 << 20) == [b"2", b"2"]
         assert len(files) == 1
         assert looked_up(database, [b"k0001", b"k0002", b"k0003"], 1 << 20) == [b"0", b"1", b"2"]

@@ -14,7 +14,7 @@ from bkctl.errors import CorruptionError
 from bkctl.store import row_scan
 from bkctl.store.database import Database
 from bkctl.store.row_scan import RowScan
-from bkctl.store.tables import UnreadableError
+from bkctl.store.stretches import UnreadableError
 from tests.soak import rounds
 from tests.store.test_column_scan import (
     Pairs,

@@ -26,7 +26,7 @@ from bkctl.store.database import Database
 from bkctl.store.ident import API_V1
 from bkctl.store.layout import locate
 from bkctl.store.source import Source, SourceOptions
-from bkctl.store.tables import UnreadableError
+from bkctl.store.stretches import UnreadableError
 from bkctl.store.titan import blobs
 from bkctl.store.view import PinnedView
 from tests.commands.console import bkctl

@@ -27,7 +27,8 @@ from bkctl.store.blob_logs import mark_blob_indexes
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.merge import SEEK_CHUNK, MergedScan
 from bkctl.store.rocksdb_options import rocksdb_options
-from bkctl.store.tables import Tables, UnreadableError
+from bkctl.store.stretches import UnreadableError
+from bkctl.store.tables import Tables
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20

@@ -1,0 +1,51 @@
+"""Data blocks of one file between reading and decompressing: sound, and of known plain sizes.
+
+So those of many files can be decompressed into one buffer, whose size is known only then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from bkctl.codec.stored_blocks import StoredBlock
+from bkctl.sst.compression import Body, Decompressor
+from bkctl.sst.damage import located
+from bkctl.sst.format import BLOCK_TRAILER_SIZE, MAX_BLOCK_SIZE, BlockHandle
+from bkctl.sst.plain_blocks import PlainBlocks
+
+
+class PackedBlocks(Struct, frozen=True):
+    """The blocks of the file `name` at the first `handles`, as they are `stored`.
+
+    `bodies` and `sizes` are as `Decompressor.bodies` gives them.
+    """
+
+    name: str
+    handles: Sequence[BlockHandle]
+    stored: list[StoredBlock]
+    codec: Decompressor
+    bodies: list[Body]
+    sizes: list[int]
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    def plain(self) -> PlainBlocks:
+        """The blocks in a buffer of their own; raises CorruptionError."""
+        plain = PlainBlocks.empty(self.sizes)
+        unpack([self], plain)
+        return plain
+
+
+def unpack(pieces: Sequence[PackedBlocks], room: PlainBlocks) -> None:
+    """Decompress the blocks of all pieces to their places; raises CorruptionError."""
+    places = iter(room)
+    for piece in pieces:
+        put = piece.codec.put
+        for number, ((kind, body), place) in enumerate(zip(piece.bodies, places, strict=False)):
+            if not put(kind, body, place):
+                with located(piece.name, piece.handles[number].offset):
+                    payload = piece.stored[number].view[:-BLOCK_TRAILER_SIZE]
+                    place[:] = piece.codec.decompress(kind, payload, MAX_BLOCK_SIZE)
