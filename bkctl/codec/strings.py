@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from numpy.lib.stride_tricks import as_strided
 
 from bkctl.codec.stored_blocks import StoredBlocks
 
@@ -78,16 +77,13 @@ def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.inte
 def folded(operation: np.ufunc, rows: U8) -> U8:
     """All rows, at least one, as one: byte for byte by XOR, OR or AND.
 
-    Many rows are taken for one long one, with what lies between them: numpy is quick along a row,
-    and slow from one to the next.
+    Many rows are taken for one long one: numpy is quick along a row, and slow from one to the next.
     """
-    (count, width), stride = rows.shape, rows.strides[0]
-    long_rows = (count - 1) // _FEW_ROWS
-    if long_rows > 1 and rows.strides[1] == 1 and stride >= width:
-        size = _FEW_ROWS * stride
-        few = operation.reduce(as_strided(rows, (long_rows, size), (size, 1)), axis=0)
-        rest = rows[long_rows * _FEW_ROWS :]
-        rows = np.concatenate((few.reshape(_FEW_ROWS, stride)[:, :width], rest))
+    count, width = rows.shape
+    whole = count - count % _FEW_ROWS
+    if whole > _FEW_ROWS and width:
+        few = operation.reduce(rows[:whole].reshape(-1, _FEW_ROWS * width), axis=0)
+        rows = np.concatenate((few.reshape(_FEW_ROWS, width), rows[whole:]))
     one: U8 = operation.reduce(rows, axis=0)
     return one
 
@@ -118,9 +114,7 @@ class ByteStrings:
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
         self.blocks: StoredBlocks | None = None
-        if width is None and len(lengths) and bool((lengths == lengths[0]).all()):
-            width = int(lengths[0])
-        self.width = width
+        self.width = _width_of(lengths) if width is None else width
 
     @classmethod
     def of(cls, strings: Sequence[bytes]) -> ByteStrings:
@@ -377,6 +371,17 @@ class ByteStrings:
         scalars: npt.NDArray[np.bytes_]
         scalars = np.ndarray((len(self),), kind, self.data, start, (self.stride,))
         return scalars
+
+
+def _width_of(lengths: I64) -> int | None:
+    """The one length that all are of, if there are any."""
+    if not len(lengths):
+        return None
+    width: int = lengths.item(0)
+    # A look at two of them mostly tells.
+    if lengths.item(-1) != width or lengths.item(len(lengths) // 2) != width:
+        return None
+    return None if (lengths != width).any() else width
 
 
 def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:

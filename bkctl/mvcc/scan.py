@@ -157,7 +157,9 @@ class EntryScanner:
             return BATCH_LIMIT
         if any(len(segment.default_keys) for segment in self._pending):
             expected = self.long_values.count_in(min(room, _LONG_BATCH_BYTES))
-            return BATCH_LIMIT * max(1, min(whole, expected // BATCH_LIMIT))
+            if expected >= self._pending_size:
+                return self._pending_size
+            return BATCH_LIMIT * max(1, expected // BATCH_LIMIT)
         columns = [each for one in self._pending for each in (one.keys, one.short_values)]
         if sum(int(column.lengths.sum()) for column in columns) < room:
             return self._pending_size
