@@ -202,8 +202,7 @@ class Ranges:
             while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
                 advance(files.total_kvs, files.total_bytes)
                 if shows_all:
-                    for segment in batch.segments:
-                        shown.add(segment.keys)
+                    batch.add_keys_to(shown)
                 files.write(batch, scanner.long_values)
                 # It would be kept until the next one is read.
                 del batch

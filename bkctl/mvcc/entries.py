@@ -10,6 +10,7 @@ from msgspec import Struct, field
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.mvcc.accounting import Accounting, raw_key_lengths
+from bkctl.mvcc.key_sum import KeySum
 from bkctl.mvcc.keys import TS_SIZE
 
 BATCH_LIMIT = 1024
@@ -84,6 +85,11 @@ class EntryBatch(Struct):
         """Append entries that follow those it holds."""
         self.segments.append(segment)
         self.size += len(segment)
+
+    def add_keys_to(self, key_sum: KeySum) -> None:
+        """Count the keys of all entries."""
+        for segment in self.segments:
+            key_sum.add(segment.keys)
 
 
 def account_long(accounting: Accounting, default_keys: ByteStrings, values: ByteStrings) -> None:

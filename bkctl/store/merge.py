@@ -5,8 +5,8 @@ sequence number descending. The runs (`bkctl.store.cursor`) are merged a window 
 
     read     blocks of all runs, always of the one that is furthest behind, up to a number of bytes
     decode   all blocks of small runs at once: each step of looking at records has its cost
-    merge    what is decoded with what was left of the window before
     cut      where the first run ends that goes on: what lies behind is left for the next window
+    merge    what is decoded with what was left of the window before
 
 Of each user key the first record counts, and is shown if it is a value or the index of one in a
 blob file.
@@ -17,6 +17,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -117,27 +118,30 @@ class MergedScan:
         if mixed:
             in_order.append(_sorted(mixed))
             mixed.clear()
+        if self._cursors:
+            self._cut(in_order, min(cursor.reached for cursor in self._cursors))
         if not in_order:
             return None
         merged = merge(in_order)
         in_order.clear()
-        if self._cursors:
-            merged = self._cut(merged, min(cursor.reached for cursor in self._cursors))
-        if not len(merged):
-            return None
         if self._passed is not None and position(merged, 0) <= self._passed:
             raise CorruptionError(f"keys are out of order at {merged.keys[0].hex().upper()}")
         self._passed = position(merged, len(merged) - 1)
         return self._inside(merged)
 
-    def _cut(self, merged: Columns, bound: Position) -> Columns:
-        """Leave what lies behind `bound` for the next window; returns the others."""
-        total = len(merged)
-        if position(merged, total - 1) <= bound:
-            return merged
-        count = bisect_right(range(total), bound, key=lambda i: position(merged, i))
-        self._rest = merged.slice(count, total).compact()
-        return merged.slice(0, count)
+    def _cut(self, pieces: list[Columns], bound: Position) -> None:
+        """Take out of some pieces what lies behind `bound`, and keep it for the next window."""
+        before: list[Columns] = []
+        behind: list[Columns] = []
+        for piece in pieces:
+            count = total = len(piece)
+            if position(piece, total - 1) > bound:
+                count = bisect_right(range(total), bound, key=partial(position, piece))
+                behind.append(piece.slice(count, total))
+            if count:
+                before.append(piece if count == total else piece.slice(0, count))
+        pieces[:] = before
+        self._rest = merge(behind).compact() if behind else None
 
     def _read(self) -> None:
         """Read a window's blocks: the run that is behind goes on until another is."""
