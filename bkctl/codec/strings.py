@@ -252,21 +252,14 @@ class ByteStrings:
         """The same strings over a buffer of their own: the stretches in which they lie."""
         if not len(self):
             return ByteStrings.of([])
-        order = np.argsort(self.starts, kind="stable")
-        starts = self.starts[order]
-        ends = np.maximum.accumulate(starts + self.lengths[order])
-        firsts = np.concatenate(([0], np.flatnonzero(starts[1:] - ends[:-1] > _GAP) + 1))
-        lows, highs = starts[firsts], ends[np.append(firsts[1:], len(starts)) - 1]
-        sizes = highs - lows
-        data = np.empty(int(sizes.sum()), np.uint8)
-        put(data, np.cumsum(sizes) - sizes, ByteStrings(self.data, lows, sizes))
-        # How far each stretch moves, and all strings in it.
-        moves = np.repeat(np.cumsum(sizes) - sizes - lows, np.diff(firsts, append=len(order)))
-        moved = np.empty_like(starts)
-        moved[order] = starts + moves
+        stride, longest = self.stride, self.width or int(self.lengths.max())
+        if stride is not None and stride - longest <= _GAP:
+            first = int(self.starts[0])
+            data, starts = self.data[first : first + len(self) * stride].copy(), self.starts - first
+        else:
+            (data, starts), stride = _stretches_of(self), None
         common = None if self.common is None else self.common.copy()
-        stride = self.stride if len(firsts) == 1 else None
-        compact = ByteStrings(data, moved, self.lengths.copy(), self.width, common, stride)
+        compact = ByteStrings(data, starts, self.lengths.copy(), self.width, common, stride)
         compact.blocks = self.blocks
         return compact
 
@@ -382,6 +375,23 @@ def _width_of(lengths: I64) -> int | None:
     if lengths.item(-1) != width or lengths.item(len(lengths) // 2) != width:
         return None
     return None if (lengths != width).any() else width
+
+
+def _stretches_of(strings: ByteStrings) -> tuple[U8, I64]:
+    """One buffer of the stretches in which strings lie, and where each begins in it."""
+    order = np.argsort(strings.starts, kind="stable")
+    starts = strings.starts[order]
+    ends = np.maximum.accumulate(starts + strings.lengths[order])
+    firsts = np.concatenate(([0], np.flatnonzero(starts[1:] - ends[:-1] > _GAP) + 1))
+    lows, highs = starts[firsts], ends[np.append(firsts[1:], len(starts)) - 1]
+    sizes = highs - lows
+    places = np.cumsum(sizes) - sizes
+    data = np.empty(int(sizes.sum()), np.uint8)
+    put(data, places, ByteStrings(strings.data, lows, sizes))
+    # Each stretch moves so far, and all strings in it.
+    moved = np.empty_like(starts)
+    moved[order] = starts + np.repeat(places - lows, np.diff(firsts, append=len(order)))
+    return data, moved
 
 
 def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:

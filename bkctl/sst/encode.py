@@ -40,12 +40,13 @@ def encode_blocks(
     values: Sequence[ByteStrings],
     block_size: int,
     breaks: I64 | None = None,
+    spare: int = 0,
 ) -> Blocks:
     """Lay records, at least one, out in blocks of about `block_size` bytes.
 
     Their values come in pieces, one behind the other, which are copied to their places at once.
-    Records at `breaks`, which ascend, begin a block in any case. Raises CorruptionError where keys
-    do not ascend.
+    Records at `breaks`, which ascend, begin a block in any case. Before the first block there are
+    `spare` bytes for each. Raises CorruptionError where keys do not ascend.
     """
     count = len(keys)
     value_lengths = np.concatenate([piece.lengths for piece in values])
@@ -64,8 +65,8 @@ def encode_blocks(
     # Behind its entries a block has its restart points and their count.
     footers = _U32_SIZE * (1 + (counts + RESTART_INTERVAL - 1) // RESTART_INTERVAL)
     block_sizes = np.add.reduceat(sizes, firsts) + footers
-    bounds = np.concatenate(([0], np.cumsum(block_sizes)))
-    extra = np.concatenate(([0], np.cumsum(footers)[:-1]))
+    bounds = np.cumsum(np.concatenate(([spare * len(firsts)], block_sizes)))
+    extra = np.cumsum(footers) - footers + bounds[0]
     starts = np.cumsum(sizes) - sizes + np.repeat(extra, counts)
     data = np.empty(int(bounds[-1]), np.uint8)
     at = _put_headers(data, starts, *numbers)

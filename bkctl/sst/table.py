@@ -46,7 +46,6 @@ _FLUSH_BYTES = 1 << 20
 _FEW_BLOCKS = 64
 # More stretches of a file than that are put together before they are written.
 _FEW_PIECES = 16
-_MAX_VARINT = 5
 _put_u32 = struct.Struct("<I").pack_into
 _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", ZSTD: "ZSTD"}
 _UNKNOWN_FAMILY = (1 << 31) - 1
@@ -116,9 +115,10 @@ class TableBuilder:
         self._pending_bytes += key_bytes + value_bytes
         if self._pending_bytes >= _FLUSH_BYTES:
             self._flush()
-        if self._pending and len(self._pending[-1].values.data) > _FLUSH_BYTES:
+        if self._pending:
             # The few that wait would keep all in memory that was read with them.
-            self._pending[-1].values = self._pending[-1].values.compact()
+            rows = self._pending[-1]
+            rows.keys, rows.values = _by_themselves(rows.keys), _by_themselves(rows.values)
         return self._taken()
 
     def finish(self, noted: Mapping[str, bytes]) -> list[Piece]:
@@ -176,11 +176,11 @@ class TableBuilder:
         if len(index) < sum(map(len, pieces)):
             pieces, breaks = _taken(pieces, index), np.flatnonzero(np.diff(index) > 1) + 1
         keys = ByteStrings.joined([piece.keys for piece in pieces])
-        blocks = encode_blocks(keys, [piece.values for piece in pieces], BLOCK_SIZE, breaks)
-        plain = blocks.data.data
+        values = [piece.values for piece in pieces]
+        blocks = encode_blocks(keys, values, BLOCK_SIZE, breaks, spare=BLOCK_TRAILER_SIZE)
         last_rows = index[blocks.last_rows].tolist()
         last_keys = keys.take(blocks.last_rows).tolist()
-        stored = self._stored([plain[a:b] for a, b in pairwise(blocks.bounds)], self._type)
+        stored = self._stored(blocks.data.data, blocks.bounds, self._type)
         return zip(last_rows, last_keys, stored, strict=True)
 
     def _index(self) -> bytes:
@@ -197,18 +197,23 @@ class TableBuilder:
         )
 
     def _add_block(self, plain: bytes, compression: int = NONE) -> BlockHandle:
-        (block,) = self._stored([memoryview(plain)], compression)
+        buffer = memoryview(bytearray(BLOCK_TRAILER_SIZE) + plain)
+        (block,) = self._stored(buffer, (BLOCK_TRAILER_SIZE, len(buffer)), compression)
         handle = BlockHandle(self._offset, block.stop - BLOCK_TRAILER_SIZE)
         self._offset = handle.end
         self._written.append(block.view)
         return handle
 
-    def _stored(self, blocks: Sequence[memoryview], compression: int) -> list[StoredBlock]:
-        """Blocks as the file has them, in one buffer: each compressed if that saves an eighth."""
-        room = sum(map(len, blocks)) + (BLOCK_TRAILER_SIZE + _MAX_VARINT) * len(blocks)
-        buffer, stop, stored = np.empty(room, np.uint8).data, 0, []
-        for plain in blocks:
-            start, size = stop, len(plain)
+    def _stored(
+        self, buffer: memoryview, bounds: Sequence[int], compression: int
+    ) -> list[StoredBlock]:
+        """The blocks between `bounds` as the file has them: compressed if that saves an eighth.
+
+        They are written over the plain ones, before which there is room for a trailer of each.
+        """
+        stop, stored = 0, []
+        for first, behind in pairwise(bounds):
+            start, size, plain = stop, behind - first, buffer[first:behind]
             payload = plain if compression == NONE else self._compress(plain)
             kind = compression if len(payload) < size - size // 8 else NONE
             head = b"" if kind in (NONE, SNAPPY) else _uvarint(size)
@@ -265,6 +270,10 @@ _FIXED_PROPERTIES = {
     EXTERNAL_VERSION.encode(): struct.pack("<I", _EXTERNAL_FILE_VERSION),
     GLOBAL_SEQNO.encode(): struct.pack("<Q", 0),
 }
+
+
+def _by_themselves(strings: ByteStrings) -> ByteStrings:
+    return strings.compact() if len(strings.data) > _FLUSH_BYTES else strings
 
 
 def _stretches(blocks: Iterable[StoredBlock]) -> list[Piece]:

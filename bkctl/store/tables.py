@@ -22,6 +22,7 @@ from bkctl.codec.log import read_blocks
 from bkctl.sst.format import BlockHandle
 from bkctl.sst.properties import EXTERNAL_VERSION
 from bkctl.sst.reader import RANGE_DELETIONS, FileReader, SstReader
+from bkctl.sst.source import CachedReader
 from bkctl.store.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.stretches import Stretch, UnreadableError
 from bkctl.store.view_files import ViewFiles, own_manifest
@@ -29,7 +30,7 @@ from bkctl.store.view_files import ViewFiles, own_manifest
 # What is kept of an open file is its index: about 100 bytes a block.
 _OPEN_TABLES = 512
 _OPEN_BLOCKS = 1 << 17
-# Those opened last keep the last 64 KiB of their files, too: small ones are read once that way.
+# Small files are read whole when they are opened; those opened last keep that.
 _WITH_TAILS = 32
 _GLOBAL_SEQNO_VERSION = 2
 _TAIL_SIZE = 16 << 10
@@ -245,7 +246,10 @@ class Tables:
         if table is None:
             table = Table(self.view().open(file.name), file)
             self._open[file.number] = table
-            self._with_tails.append(table)
+            if file.size > CachedReader.TAIL:
+                table.forget_tail()
+            else:
+                self._with_tails.append(table)
             if len(self._with_tails) > _WITH_TAILS:
                 self._with_tails.popleft().forget_tail()
             self._blocks += len(table)
