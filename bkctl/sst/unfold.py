@@ -1,7 +1,7 @@
 """Unfolds the keys of entries: of all, or only of those whose versions are wanted.
 
-Keys of versions end with a timestamp. Where all keys are of one length, that can be read without
-the rest of them:
+Keys of versions end with a timestamp, which can be read without the rest of them: a key shares
+bytes of it only with another version of itself, which is as long.
 
     run        first key      second         third          fourth
     own bytes  aaaaaaaaTTTT   ........TTTT   .......bTTTT   ..........TT
@@ -14,7 +14,6 @@ An incremental backup that reads all there is wants few of the versions.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 
 import numpy as np
 from msgspec import Struct
@@ -26,6 +25,8 @@ from bkctl.sst.walk import Entries, Numbers
 SUFFIX_SIZE = 8
 # Where more of the entries than that are chosen, unfolding all of them costs no more.
 _WORTHWHILE = 0.5
+# By their count, a mask of the first bytes of a suffix as it lies in memory.
+_FIRST_BYTES = np.array([(1 << 8 * count) - 1 for count in range(SUFFIX_SIZE + 1)], np.uint64)
 
 
 class Suffixes(Struct, frozen=True):
@@ -46,27 +47,23 @@ class Suffixes(Struct, frozen=True):
 
 
 def read_suffixes(data: U8, entries: Entries) -> U64 | None:
-    """The last 8 bytes of user keys, as numbers; None where keys are of several lengths."""
-    lengths, shared = entries.key_lengths, entries.shared
-    length = int(lengths[0, 0])
-    at = length - TRAILER_SIZE - SUFFIX_SIZE
-    if at < 0 or ((lengths != length) & entries.is_there).any():
+    """The last 8 bytes of user keys, as numbers.
+
+    None where one is shorter, or shares some of those with a key of another length.
+    """
+    lengths, is_there = entries.key_lengths, entries.is_there
+    at = (lengths - (TRAILER_SIZE + SUFFIX_SIZE)) * is_there
+    counts = entries.shared - at
+    shares = counts[1:] > 0
+    if int(at.min()) < 0 or (shares & (lengths[1:] != lengths[:-1])).any():
         return None
-    suffixes: U64 = every(data[at:], SUFFIX_SIZE)[entries.keys].view("<u8")
-    keep = np.take(_shared_bytes(length, at), shared)
-    for step in range(1, len(shared)):
+    suffixes: U64 = every(data, SUFFIX_SIZE)[entries.keys + at].view("<u8")
+    for step in (np.flatnonzero(shares.any(axis=1)) + 1).tolist():
         others = suffixes[step] ^ suffixes[step - 1]
-        others &= keep[step]
+        others &= _FIRST_BYTES.take(counts[step], mode="clip")
         suffixes[step] ^= others
     suffixes.byteswap(inplace=True)
     return suffixes
-
-
-@lru_cache(64)
-def _shared_bytes(length: int, at: int) -> U64:
-    """For each count of shared bytes, a mask of those that are of the suffix, the first lowest."""
-    counts = [min(max(shared - at, 0), SUFFIX_SIZE) for shared in range(length + 1)]
-    return np.array([(1 << 8 * count) - 1 for count in counts], np.uint64)
 
 
 class Chosen(Struct):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,7 +16,8 @@ from tests.sst.test_columns import Record, block_of, prefix
 
 timestamps = st.sampled_from([0, 1, 2, 255, 256, 1 << 32, (1 << 32) + 1, 1 << 62, (1 << 64) - 1])
 keys = st.builds(
-    lambda row, ts: b"row%04d" % row + ts.to_bytes(8, "big"),
+    # Of several lengths; as with memcomparable ones, none begins with another.
+    lambda row, ts: b"row%04d" % row + bytes(row % 3 * 9) + ts.to_bytes(8, "big"),
     st.sampled_from([0, 1, 2, 10, 11, 1000]),
     timestamps,
 )
@@ -66,6 +68,7 @@ def test_wanted_records_are_what_they_are_among_all(
         assert columns.keys.common[1:].tolist() == [prefix(*pair) for pair in pairs]
 
 
-def test_keys_of_several_lengths_are_all_read() -> None:
-    blocks = [block_of([(bytes(size), 1, 1, b"") for size in (9, 20)], 16)]
+@pytest.mark.parametrize("sizes", [(12, 15), (7, 30)])
+def test_all_are_read_where_suffixes_are_shared_with_other_keys_or_missing(sizes):
+    blocks = [block_of([(bytes(size), 1, 1, b"") for size in sizes], 16)]
     assert len(decode_blocks(PlainBlocks.of(blocks), Suffixes(1, 1))) == 2
