@@ -11,15 +11,12 @@ nothing between them, and it is compressed as it would be here (`reuse`).
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from operator import itemgetter
 
-import lz4.block
 import numpy as np
-import snappy
-import zstandard
 
 from bkctl.codec.crc32c import masked_crc32c
 from bkctl.codec.stored_blocks import StoredBlock
@@ -29,6 +26,7 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import TRAILER_SIZE
 from bkctl.sst.checksums import ChecksumType
 from bkctl.sst.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
+from bkctl.sst.compressors import compressor
 from bkctl.sst.encode import encode_blocks, encode_index
 from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
 from bkctl.sst.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
@@ -38,8 +36,6 @@ FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2
-# On blocks of rows it is at least a fifth faster than level 3, and within 5 % in size.
-_ZSTD_LEVEL = 1
 # Records are laid out in blocks once there are so many bytes of them: 32 blocks and up.
 _FLUSH_BYTES = 1 << 20
 # So many are told one by one in less time than all at once.
@@ -50,37 +46,21 @@ _put_u32 = struct.Struct("<I").pack_into
 _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", ZSTD: "ZSTD"}
 _UNKNOWN_FAMILY = (1 << 31) - 1
 
-Compress = Callable[[memoryview], bytes]
 _Placed = tuple[int, bytes, StoredBlock]
 """A block: the number of its last record among those at hand, that record's key, and its bytes."""
 Piece = bytes | memoryview
-
-
-def _compressor(codec: str, level: int | None) -> tuple[int, Compress]:
-    """The compression type, and what makes a payload (without the plain size before it)."""
-    if codec == "zstd":
-        return ZSTD, zstandard.ZstdCompressor(level=level or _ZSTD_LEVEL).compress
-    if codec == "lz4" and level is None:
-        return LZ4, lambda plain: lz4.block.compress(plain, store_size=False)
-    if codec == "lz4":
-        return LZ4HC, lambda plain: lz4.block.compress(
-            plain, "high_compression", compression=level, store_size=False
-        )
-    if codec == "snappy":
-        return SNAPPY, lambda plain: bytes(snappy.compress(plain))
-    return NONE, bytes
 
 
 class TableBuilder:
     """Takes records in key order and gives the file's bytes, piece by piece."""
 
     def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
-        """`codec` is one of `zstd`, `lz4`, `snappy`, `none`; `level` None is its fastest.
+        """`codec` and `level` are those of `compressor`.
 
         Blocks that were made with `reused_codec`, by RocksDB's name, are taken over.
         """
         self._written: list[Piece] = []
-        self._type, self._compress = _compressor(codec, level)
+        self._type, self._compress = compressor(codec, level)
         self._reused_codec = reused_codec
         self._pending: list[Rows] = []
         self._pending_bytes = 0
