@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from bkctl.commands.benchmark.run import OwnStore
 
 HELP = """\
-Makes stores of short values, long values, cold ones of both, many versions, small regions and raw
-keys, or takes the one of --db, and backs them up, full and incremental, with each codec and number
-of workers, several times. In the same rounds run the peers that are found: refscan (the same job in
-C++; $REFSCAN or on the PATH), ldb backup and tar with zstd of the whole directory. Shown are
-medians and spread, the memory of the largest process, and bkctl's speed over each peer's: by the
-run's own seconds, and whole (*), from the program's start to its end. Nothing is left but what
---keep and --output ask for. As it is, this takes some minutes and a few hundred MB of temporary
-files.
+Makes stores of short values, long values, cold ones of both, many versions, mixed lengths, small
+regions and raw keys, or takes the one of --db, and backs them up, full and incremental, with each
+codec and number of workers, several times. In the same rounds run the peers that are found: refscan
+(the same job in C++; $REFSCAN or on the PATH), ldb backup and tar with zstd of the whole directory.
+Shown are medians and spread, the memory of the largest process, and bkctl's speed over each peer's:
+by the run's own seconds, and whole (*), from the program's start to its end. Nothing is left but
+what --keep and --output ask for. As it is, this takes some minutes and a few hundred MB of
+temporary files.
 
 A store of --db should not be written to meanwhile. It is only read; incremental backups are
 measured if --start-ts is given.
@@ -49,7 +49,7 @@ Example:
 Exit codes: 0 measured; 1 failed; 2 bad option or unreadable input;
 129/130/143 interrupted.
 """
-STORES = ("short", "long", "cold", "cold-long", "versions", "regions", "raw")
+STORES = ("short", "long", "cold", "cold-long", "versions", "mixed", "regions", "raw")
 _OWN, _ALL = "own", "all"
 _CODECS = ("zstd", "lz4", "snappy", "none")
 _MAX_JOBS = 1024
@@ -59,8 +59,8 @@ Stores = Annotated[
     options.option(
         "--store",
         metavar="KIND,...",
-        help="short, long, cold, cold-long, versions, regions, raw, own; default: own with --db, "
-        "else the others.",
+        help="short, long, cold, cold-long, versions, mixed, regions, raw, own; default: own with "
+        "--db, else the others.",
     ),
 ]
 Rows = Annotated[

@@ -94,6 +94,17 @@ def test_versions_are_whole_transactions(word: str, tmp_path: Path) -> None:
     assert list(long_values) == [b"\x01\x01"]
 
 
+def test_mixed_lengths(tmp_path):
+    path = made(BY_WORD["mixed"], tmp_path)
+    written, long_values = records(path, "write"), records(path, "default")[1:]
+    assert len({key[:-8] for key, _ in written}) == ROWS < len(written)
+    assert len({len(key) for key, _ in written}) > 3
+    shorts = [parse_write(value).short_value for _, value in written]
+    assert len({len(short) for short in shorts if short}) > 200
+    assert shorts.count(None) == len(long_values) > 0
+    assert all(len(value) > 255 and value.isdigit() for _, value in long_values)
+
+
 def test_raw_pairs(tmp_path: Path) -> None:
     found = records(made(BY_WORD["raw"], tmp_path), "default")[1:]
     assert len({key for key, _ in found}) == ROWS
@@ -103,7 +114,7 @@ def test_raw_pairs(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "word", some("cold-long", "regions", "raw", soak=("short", "long", "cold", "versions"))
+    "word", some("cold-long", "mixed", "regions", "raw", soak=("short", "long", "cold", "versions"))
 )
 def test_backups_of_it_are_whole(word: str, tmp_path: Path) -> None:
     kind = BY_WORD[word]

@@ -24,6 +24,9 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings
 from bkctl.codec.tso import compose
+from bkctl.commands.benchmark import mixed_rows
+from bkctl.mvcc.batch import with_timestamps
+from bkctl.mvcc.keys import TS_SIZE
 from bkctl.sst.writer import Compression, SstWriter
 from bkctl.store.ident import IDENT_KEY
 from bkctl.store.new_store import NewStore
@@ -52,7 +55,7 @@ class StoreKind(Struct, frozen=True):
     """What a store holds: `share` of its rows are as many as one row of the store of short values.
 
     Rows have 1 to `versions` versions; values of up to 255 bytes lie in `write`. There are 16
-    regions, or as many as have `region_rows` rows each.
+    regions, or as many as have `region_rows` rows each. See `mixed_rows` for what `is_mixed`.
     """
 
     word: str
@@ -62,6 +65,7 @@ class StoreKind(Struct, frozen=True):
     versions: int = 1
     is_raw: bool = False
     is_cold: bool = False
+    is_mixed: bool = False
     region_rows: int | None = None
 
     def rows(self, rows: int) -> int:
@@ -79,6 +83,7 @@ KINDS = (
     StoreKind("cold", "cold, short values", 100, is_cold=True),
     StoreKind("cold-long", "cold, long values", 1024, share=8, is_cold=True),
     StoreKind("versions", "many versions", 100, share=3, versions=6),
+    StoreKind("mixed", "mixed lengths", 150, share=2, versions=3, is_mixed=True),
     StoreKind("regions", "small regions", 100, share=10, region_rows=50),
     StoreKind("raw", "raw", 100, is_raw=True),
 )
@@ -99,7 +104,8 @@ def make_store(
     for first in range(0, rows, _CHUNK_ROWS):
         chunk = np.arange(first, min(first + _CHUNK_ROWS, rows), dtype=np.uint64)
         rng = np.random.default_rng([kind.value_length, kind.versions, kind.is_raw, first])
-        for layer, family, keys, values, ts in _records(kind, chunk, -(-rows // _TABLES), rng):
+        records = _mixed_records if kind.is_mixed else _records
+        for layer, family, keys, values, ts in records(kind, chunk, -(-rows // _TABLES), rng):
             layers[layer].add(family, keys, values, ts)
         made(len(chunk))
     with NewStore(path) as store:
@@ -201,6 +207,32 @@ def _records(
             long = chosen & is_put
             default_keys = _strings(_joined(len(row), keys, _big_endian(~start_ts)))
             yield layer, "default", default_keys.take(long), _strings(values).take(long), None
+
+
+def _mixed_records(
+    kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
+) -> Iterator[_Records]:
+    """As `_records`, of puts whose keys and values are of many lengths."""
+    row, commit_ts = _versions(kind, len(rows), rng)
+    start_ts = commit_ts - np.uint64(1)
+    user_keys = mixed_rows.data_keys(rows, per_table, _FIRST_TABLE, rng)
+    keys = ByteStrings.of([key + bytes(TS_SIZE) for key in user_keys]).take(row)
+    values = mixed_rows.values(rows[row], per_table, kind.value_length, rng)
+    heads = _strings(_joined(len(row), b"P", _uvarints(start_ts))).tolist()
+    written = ByteStrings.of(
+        [
+            head if len(value) > _SHORT_VALUE_MAX else head + b"v" + bytes([len(value)]) + value
+            for head, value in zip(heads, values, strict=True)
+        ]
+    )
+    long_values = ByteStrings.of(values)
+    is_late = commit_ts > INCREMENT_TS
+    for layer, chosen in enumerate((~is_late, is_late)):
+        own = with_timestamps(keys.take(chosen), commit_ts[chosen])
+        yield layer, "write", own, written.take(chosen), commit_ts[chosen]
+        long = chosen & (long_values.lengths > _SHORT_VALUE_MAX)
+        own = with_timestamps(keys.take(long), start_ts[long])
+        yield layer, "default", own, long_values.take(long), None
 
 
 def _versions(kind: StoreKind, count: int, rng: np.random.Generator) -> tuple[I64, U64]:

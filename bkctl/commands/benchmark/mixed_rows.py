@@ -1,0 +1,48 @@
+"""The records of a store to measure on in which nothing is of one length, as in a real TiDB's.
+
+Half of each table is an index on a text, the other half rows of digits, which compress only by
+codes for frequent bytes. Some of the rows are too long for `write`.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.strings import I64, U64, ByteStrings
+
+_SIGN_BIT = 1 << 63
+_LONGEST_TEXT = 24
+_BYTES_FLAG, _INT_FLAG = b"\x01", b"\x03"
+
+
+def data_keys(rows: U64, per_table: int, first_table: int, rng: np.random.Generator) -> list[bytes]:
+    """The keys of some rows, in their order, without timestamps."""
+    texts = _digits(rng.integers(0, _LONGEST_TEXT, len(rows), endpoint=True), rng).tolist()
+    return [
+        b"z" + encode(_raw_key(first_table + row // per_table, row % per_table, per_table, text))
+        for row, text in zip(rows.tolist(), texts, strict=True)
+    ]
+
+
+def _raw_key(table: int, row: int, per_table: int, text: bytes) -> bytes:
+    if row >= per_table // 2:
+        return b"t" + _integer(table) + b"_r" + _integer(row)
+    entry = _BYTES_FLAG + encode(b"%08x" % row + text) + _INT_FLAG + _integer(row)
+    return b"t" + _integer(table) + b"_i" + _integer(1) + entry
+
+
+def _integer(number: int) -> bytes:
+    return (number | _SIGN_BIT).to_bytes(8, "big")
+
+
+def values(rows: U64, per_table: int, usual: int, rng: np.random.Generator) -> list[bytes]:
+    """A value for each of `rows`: a byte in an index, else from one to twice the `usual` bytes."""
+    lengths = rng.integers(1, 2 * usual, len(rows))
+    lengths[rows % np.uint64(per_table) < per_table // 2] = 1
+    return _digits(lengths, rng).tolist()
+
+
+def _digits(lengths: I64, rng: np.random.Generator) -> ByteStrings:
+    data = rng.integers(ord("0"), ord("9"), int(lengths.sum()), np.uint8, endpoint=True)
+    return ByteStrings(data, np.cumsum(lengths) - lengths, lengths)
