@@ -53,12 +53,22 @@ class Columns(Struct):
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
 
-def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Columns:
+class TooManyError(Exception):
+    """Blocks have more records than were to be decoded at once: `share` of them would do."""
+
+    def __init__(self, share: float) -> None:
+        super().__init__(share)
+        self.share = share
+
+
+def decode_blocks(
+    blocks: PlainBlocks, wanted: Suffixes | None = None, most: int | None = None
+) -> Columns:
     """Read plain data blocks, which must follow each other in their file, as columns.
 
     Records that are not `wanted` may be left out. Raises CorruptionError where lengths do
     not fit, and for what RocksDB never makes though it could be read: keys over 4 KiB, runs of over
-    1,024 entries, blocks without entries.
+    1,024 entries, blocks without entries. Raises TooManyError where it would give more than `most`.
     """
     data = blocks.data
     # Read in order, it comes into the processor's cache at once; what follows jumps about in it.
@@ -68,6 +78,10 @@ def decode_blocks(blocks: PlainBlocks, wanted: Suffixes | None = None) -> Column
     if width > MAX_KEY_SIZE or width * entries.shared.size > _MAX_UNFOLDED:
         raise CorruptionError(f"keys of {width} bytes, or too many of them in a block")
     chosen = None if wanted is None else wanted.choose(data, entries)
+    if most is not None:
+        count = np.count_nonzero(entries.is_there if chosen is None else chosen)
+        if count > most:
+            raise TooManyError(most / count)
     if chosen is None:
         some = unfold_all(data, entries, width)
     else:

@@ -32,6 +32,11 @@ class PackedBlocks(Struct, frozen=True):
     def __len__(self) -> int:
         return len(self.sizes)
 
+    def first(self, count: int) -> PackedBlocks:
+        """So many of them."""
+        stored, bodies, sizes = self.stored[:count], self.bodies[:count], self.sizes[:count]
+        return PackedBlocks(self.name, self.handles, stored, self.codec, bodies, sizes)
+
     def plain(self) -> PlainBlocks:
         """The blocks in a buffer of their own; raises CorruptionError."""
         plain = PlainBlocks.empty(self.sizes)

@@ -8,7 +8,7 @@ import numpy as np
 
 from bkctl.codec.strings import I64
 from bkctl.errors import CorruptionError
-from bkctl.sst.columns import Columns, row_counts
+from bkctl.sst.columns import Columns, TooManyError, row_counts
 from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.unfold import Suffixes
 from bkctl.store.stretches import Stretch, records, sizes_of
@@ -21,6 +21,8 @@ _SMALL = 1 << 20
 _USUAL_RATIO = 2.0
 # So many times as many bytes as expected are taken.
 _SURPRISE = 1.5
+# Of the share of blocks that would just do, so much is kept: records are not spread evenly.
+_SAFELY = 0.75
 
 Position = tuple[bytes, int]
 """Where a record stands in the order of internal keys: (user key, inverted trailer)."""
@@ -36,28 +38,31 @@ class Cursor:
 
     What is wanted of it is told by the indexes of its files first, so that a file is asked once for
     many blocks. `stretches` are those read and not decoded yet, of `size` bytes; those compressed
-    with `reused_codec` as they are stored, too. All records up to `reached` are in what was read,
-    once `read` was called.
+    with `reused_codec` as they are stored, too. `taken` bytes were decoded. All records up to
+    `reached` are in what was read, once `read` was called.
     """
 
     def __init__(
         self, tables: Tables, run: Run, lower: bytes, upper: bytes, reused_codec: str
     ) -> None:
-        self._tables, self._files = tables, list(reversed(run.files))
+        self._tables, self._files = tables, run.files
         self._lower, self._upper, self._reused_codec = lower, upper, reused_codec
         # The file at hand, and its blocks: the next to read, to plan, and behind the last.
+        self._file = 0
         self._table: Table | None = None
         self._block = self._planned = self._stop = 0
         self._stored_bytes, self._ratio = 0, _USUAL_RATIO
         self._last: Position | None = None
         self.reached: Position = b"", -1
         self.stretches: list[Stretch] = []
-        self.size = 0
+        self.size = self.taken = 0
+        # Where each stretch began: `_file`, `_block` and `_stop` then.
+        self._beginnings: list[tuple[int, int, int]] = []
 
     @property
     def goes_on(self) -> bool:
         """Whether there may be records behind those that were read."""
-        return bool(self._files)
+        return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
         """Have more of one file read, until behind a key; returns about how many plain bytes.
@@ -67,7 +72,7 @@ class Cursor:
         """
         table = self._table
         if table is None:
-            table = self._table = self._tables.open(self._files[-1])
+            table = self._table = self._tables.open(self._files[self._file])
             if self._stop == 0:
                 self._block, self._stop = table.blocks(self._lower, self._upper)
                 self._planned = self._block
@@ -88,14 +93,14 @@ class Cursor:
         """Read what was planned, or less where that is more by far than was expected."""
         if self._table is None:
             return
-        file = self._files[-1]
+        file = self._files[self._file]
         if self._block < self._planned:
             self._read_blocks(self._tables.open(file), file.level)
         if self._block < self._stop:
             self.reached = self._table.separator(self._block - 1), -1
         else:
             self._tables.open(file).forget()
-            self._files.pop()
+            self._file += 1
             self._stop = 0
             # The last separator may lie behind the first key of the next file.
             self.reached = file.largest_key, -1
@@ -108,12 +113,36 @@ class Cursor:
         is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
         stretch = table.read(self._block, self._planned, most, for_reuse=is_reused)
+        self._beginnings.append((self._file, self._block, self._stop))
         size, stop = stretch.size, self._block + len(stretch)
         self._ratio = size / table.stored_bytes(self._block, stop)
         self._block = self._planned = stop
         self._stored_bytes = 0
         self.size += size
         self.stretches.append(stretch)
+
+    def put_back(self, share: float) -> bool:
+        """Keep only a share of the blocks that were read, one at least; whether any go back."""
+        total = sum(map(len, self.stretches))
+        count = max(1, int(share * total))
+        if count == total:
+            return False
+        number = 0
+        while count > len(self.stretches[number]):
+            count -= len(self.stretches[number])
+            number += 1
+        self.stretches[number:] = [self.stretches[number].first(count)]
+        self.size = sum(stretch.size for stretch in self.stretches)
+        self._file, first, self._stop = self._beginnings[number]
+        self._block = self._planned = first + count
+        self._table = self._tables.open(self._files[self._file])
+        self.read()
+        return True
+
+    def let_go(self) -> None:
+        """Forget the stretches, which are decoded."""
+        self.stretches, self._beginnings = [], []
+        self.taken, self.size = self.taken + self.size, 0
 
     def decode_to(self, first: Position, last: Position) -> None:
         """Take note of the first and the last record that were decoded; see `decoded`."""
@@ -124,12 +153,12 @@ class Cursor:
 
 
 def decoded(
-    cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None, most: int
 ) -> tuple[list[Columns], list[Columns]]:
     """The records that were read and not decoded yet: pieces in order, and such that are in none.
 
-    The values of all lie in one buffer, and those of `rest` are moved there. Raises
-    UnreadableError, CorruptionError.
+    The values of all lie in one buffer, and those of `rest` are moved there. Where records turn out
+    to be more than `most`, blocks are put back. Raises UnreadableError, CorruptionError.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
     if not read:
@@ -143,8 +172,10 @@ def decoded(
         rest.values = rest.values.moved(rooms[-1].data, rooms[-1].stop)
     in_order: list[Columns] = []
     mixed: list[Columns] = []
+    left = most
     for group, room in zip(groups, rooms, strict=True):
-        if (columns := _decode(group, suffixes, room)) is not None:
+        if (columns := _decode(group, suffixes, room, max(left, most // len(groups)))) is not None:
+            left -= len(columns)
             (in_order if len(group) == 1 or columns.is_distinct else mixed).append(columns)
     return in_order, mixed
 
@@ -154,13 +185,13 @@ def _stretches(cursors: Sequence[Cursor]) -> list[Stretch]:
 
 
 def _decode(
-    cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int
 ) -> Columns | None:
     """What was read of some runs, one run behind the other; None if no record is wanted."""
-    columns = records(_stretches(cursors), suffixes, room)
+    columns, room = _at_most(cursors, suffixes, room, most)
     blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
     for cursor in cursors:
-        cursor.stretches, cursor.size = [], 0
+        cursor.let_go()
     if not len(columns):
         return None
     stops = np.array([len(columns)])
@@ -173,6 +204,19 @@ def _decode(
     for number, first, last in zip(there.tolist(), *ends, strict=True):
         cursors[number].decode_to(first, last)
     return columns
+
+
+def _at_most(
+    cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int | None
+) -> tuple[Columns, PlainBlocks]:
+    """`most` records, or those of a block of each run, and the blocks that they are of."""
+    while True:
+        try:
+            return records(_stretches(cursors), suffixes, room, most), room
+        except TooManyError as e:
+            are_fewer = [cursor.put_back(_SAFELY * e.share) for cursor in cursors]
+        room = PlainBlocks(room.data, sizes_of(_stretches(cursors)), room.start)
+        most = most if any(are_fewer) else None
 
 
 def _positions(columns: Columns, index: I64) -> list[Position]:

@@ -106,8 +106,10 @@ class MergedScan:
     def _window(self) -> Columns | None:
         """The next records of all runs in order; None where there are none up to its end."""
         self._read()
-        size = sum(cursor.size for cursor in self._cursors)
-        in_order, mixed = decoded(self._cursors, self._suffixes, self._rest)
+        before = sum(cursor.taken for cursor in self._cursors)
+        most = _MAX_RECORDS * 3 // 2
+        in_order, mixed = decoded(self._cursors, self._suffixes, self._rest, most)
+        size = sum(cursor.taken for cursor in self._cursors) - before
         self._wanted = min(4 * self._wanted, _MAX_CHUNK)
         if count := sum(map(len, (*in_order, *mixed))):
             self._wanted = min(self._wanted, size * _MAX_RECORDS // count)

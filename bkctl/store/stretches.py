@@ -38,6 +38,10 @@ class Stretch(Struct, frozen=True):
         """The plain bytes of all blocks."""
         return sum(self.blocks.sizes)
 
+    def first(self, count: int) -> Stretch:
+        """So many of its blocks."""
+        return Stretch(self.blocks.first(count), self.sequence)
+
 
 def sizes_of(stretches: Sequence[Stretch]) -> list[int]:
     """The plain sizes of all their blocks."""
@@ -45,15 +49,18 @@ def sizes_of(stretches: Sequence[Stretch]) -> list[int]:
 
 
 def records(
-    stretches: Sequence[Stretch], wanted: Suffixes | None = None, room: PlainBlocks | None = None
+    stretches: Sequence[Stretch],
+    wanted: Suffixes | None = None,
+    room: PlainBlocks | None = None,
+    most: int | None = None,
 ) -> Columns:
     """The records of stretches, in their order; their values lie in `room`, if that is given.
 
-    Those that are not `wanted` may be left out. Raises UnreadableError, CorruptionError.
+    `wanted` and `most` are those of `decode_blocks`. Raises as that does, and UnreadableError.
     """
     blocks = room or PlainBlocks.empty(sizes_of(stretches))
     unpack([stretch.blocks for stretch in stretches], blocks)
-    columns = decode_blocks(blocks, wanted)
+    columns = decode_blocks(blocks, wanted, most)
     if wanted is None:
         # Before they get the sequence numbers that files do not have in them.
         columns.values.blocks = _stored_blocks(columns, stretches, blocks)

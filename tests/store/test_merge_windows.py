@@ -194,3 +194,23 @@ def test_a_window_has_as_much_as_is_wanted(
     assert sum(sizes) == 30000 * 100
     assert max(sizes) < 150_000
     assert len(sizes) < 45
+
+
+@pytest.mark.parametrize("runs", [1, 3])
+def test_a_window_has_no_more_where_records_become_small(runs, tmp_path, monkeypatch):
+    """As where rows end and an index begins; the blocks that go back lie in several files."""
+    rng, tables = random.Random(1), MadeTables(tmp_path)
+    made = [(b"row%06d" % i, i + 1, VALUE, b"v" * (999 if i < 900 else 1)) for i in range(9000)]
+    for number in range(runs):
+        blocks = cut(made[number::runs], 20, rng)
+        for first in range(0, len(blocks), 25):
+            tables.add(1 + number, blocks[first : first + 25], rng)
+    monkeypatch.setattr(merge, "_MAX_RECORDS", 200)
+    scan, counts, keys = MergedScan(tables, "write", b"", END, 10_000), [], []
+    while (read := scan.take()) is not None:
+        counts.append(len(read[0]))
+        keys += read[0].tolist()
+    tables.close()
+    assert keys == [key for key, _, _, _ in made]
+    assert max(counts) <= 400
+    assert len(counts) < 70
