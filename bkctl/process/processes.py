@@ -44,9 +44,6 @@ _CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGIL
 # More than RocksDB starts for a store.
 _MANY_THREADS = 32
 
-# glibc's M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD (malloc.h), and bytes.
-_KEPT = ((-1, 64 << 20), (-2, 16 << 20), (-3, 16 << 20))
-
 _life: tuple[int, int] | None = None
 """The pipe that forked processes watch: all its writing ends are gone when this process is."""
 
@@ -183,18 +180,6 @@ def _scarce() -> MemoryError | NoThreadError | None:
     if is_memory_limited():
         return MemoryError()
     return None if can_start_threads(_MANY_THREADS) else NoThreadError()
-
-
-def keep_memory() -> None:
-    """Let the C library keep what is freed: the next batch will ask for as much again.
-
-    Otherwise it gives large pieces back, and the system clears them anew each time they are asked
-    for. Does nothing where the library is not glibc.
-    """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:
-        for setting, size in _KEPT:
-            mallopt(setting, size)
 
 
 def end_all() -> None:

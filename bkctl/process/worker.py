@@ -19,6 +19,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any, Protocol
 
 from bkctl.process import heartbeat, processes
+from bkctl.process.heap import keep_memory
 from bkctl.process.heartbeat import Watchdog
 from bkctl.process.shared import Heartbeats
 
@@ -134,7 +135,7 @@ def _worker_main(
     connection: Connection, target: Target, cancel_flag: Any, preload: str, given: Heartbeats
 ) -> None:
     processes.begin()
-    processes.keep_memory()
+    keep_memory()
     heartbeat.adopt(given)
 
     def emit(event: Any) -> None:

@@ -13,6 +13,7 @@ Sources: RocksDB's table/table_properties.cc, meta_blocks.cc; TiKV's engine_rock
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from types import MappingProxyType
 
@@ -70,8 +71,9 @@ class TableProperties(Struct, frozen=True):
 
 def parse_properties(block: bytes) -> TableProperties:
     """Parse a plain properties block; CorruptionError where one is not what its name says."""
+    # Hundreds of files may be open, whose names of properties are the same.
     user = {
-        name.decode("utf-8", "backslashreplace"): block[start:end]
+        sys.intern(name.decode("utf-8", "backslashreplace")): block[start:end]
         for name, start, end in meta_entries(block)
     }
     return TableProperties(
