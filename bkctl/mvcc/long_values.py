@@ -25,7 +25,7 @@ _BARREN_CHUNKS = 2
 # So many values have to be seen, and so many of them a wanted one, to call the wanted ones few.
 _SAMPLE = 1024
 _FEW = 4
-_LOOKUP_BYTES = 4 << 20
+_LOOKUP_BYTES = 6 << 20
 # Shorter values are kept in write records.
 _LEAST_SIZE = 256
 _NO_VALUES = ByteStrings.of(())

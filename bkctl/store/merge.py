@@ -110,8 +110,11 @@ class MergedScan:
         most = _MAX_RECORDS * 3 // 2
         in_order, mixed = decoded(self._cursors, self._suffixes, self._rest, most)
         size = sum(cursor.taken for cursor in self._cursors) - before
-        self._wanted = min(4 * self._wanted, _MAX_CHUNK)
-        if count := sum(map(len, (*in_order, *mixed))):
+        count = sum(map(len, (*in_order, *mixed)))
+        # Where most records are left out, the few that are not leave room for more blocks.
+        is_sparse = self._suffixes is not None and count < _MAX_RECORDS // 2
+        self._wanted = min(4 * self._wanted, _MAX_CHUNK * (2 if is_sparse else 1))
+        if count:
             self._wanted = min(self._wanted, size * _MAX_RECORDS // count)
         self._cursors = [cursor for cursor in self._cursors if cursor.goes_on]
         if self._rest is not None:
