@@ -215,7 +215,9 @@ class ByteStrings:
         if len(self) and int(self.starts.max()) + width > len(data):
             data = np.concatenate((data, np.zeros(width, np.uint8)))
         rows = gather(data, self.starts, width)
-        rows &= prefix_masks(width)(self.lengths)
+        masks, step = prefix_masks(width), _CACHED // (width + 1) + 1
+        for first in range(0, len(rows), step):
+            rows[first : first + step] &= masks(self.lengths[first : first + step])
         return rows
 
     def last(self, size: int) -> U8:
