@@ -80,7 +80,9 @@ class Chosen(Struct):
 def unfold_all(data: U8, entries: Entries, width: int) -> Chosen:
     """Unfold the keys of all entries, `width` bytes at most."""
     steps, runs = entries.shared.shape
-    keys = gather(data, entries.keys.ravel(), width)
+    # Fetched in the order in which they lie: the processor foresees that.
+    fetched = every(data, width)[entries.keys.T.ravel()].reshape(runs, steps).T.ravel()
+    keys = fetched.view(np.uint8).reshape(-1, width)
     _unfold(keys, entries.shared.ravel(), range(0, steps * runs, runs), [runs] * steps)
     cells = entries.cells()
     return Chosen(keys.take(cells, axis=0).ravel(), cells, entries.shared.take(cells))
