@@ -13,7 +13,17 @@ from functools import lru_cache
 import numpy as np
 from fastcrc.crc64 import xz
 
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, by_length, folded, gather, prefix_masks
+from bkctl.codec.strings import (
+    I64,
+    U8,
+    U64,
+    ByteStrings,
+    by_length,
+    folded,
+    gather,
+    prefix_masks,
+    transposed,
+)
 
 _ONES = (1 << 64) - 1
 _WORD = 8
@@ -51,29 +61,31 @@ def _linear(data: bytes | memoryview) -> int:
 
 def _of_heads(heads: U64, lengths: I64) -> int:
     """What is left in the register of messages of these lengths that are zeros but for `heads`."""
-    longest = int(lengths.max())
+    longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
-        words = np.array([np.bitwise_xor.reduce(column) for column in heads.T], "<u8")
+        words = np.bitwise_xor.reduce(columns, axis=1)
         words[0] ^= np.uint64(_ONES * (len(lengths) & 1))
         summed = words.tobytes().ljust(longest + _WORD, b"\0")
     else:
-        summed = _summed(heads, longest - lengths, longest + _WORD * heads.shape[1]).tobytes()
+        summed = _summed(columns, longest - lengths, longest + _WORD * len(columns)).tobytes()
     return _linear(summed[:longest]) ^ int.from_bytes(summed[longest : longest + _WORD], "little")
 
 
-def _summed(heads: U64, starts: I64, size: int) -> U8:
-    """So many zeros, and each head XORed into them from its start on, its first word inverted."""
+def _summed(columns: U64, starts: I64, size: int) -> U8:
+    """So many zeros, and each head XORed into them from its start on, its first word inverted.
+
+    `columns` are the first words of all heads, the second ones, and so on.
+    """
     counts = np.bincount(starts)
     places = counts.nonzero()[0]
     counts = counts[places]
     order = np.argsort(starts.astype(np.uint16), kind="stable")
-    in_order = np.ascontiguousarray(heads).take(order, axis=0)
-    xored = np.bitwise_xor.reduceat(in_order, np.cumsum(counts) - counts, axis=0)
-    xored[:, 0] ^= (-(counts & 1)).view(np.uint64)
+    xored = np.bitwise_xor.reduceat(columns.take(order, axis=1), np.cumsum(counts) - counts, axis=1)
+    xored[0] ^= (-(counts & 1)).view(np.uint64)
     # A word for each byte that one may begin at: those overlap.
     words = np.zeros(size, "<u8")
-    for number, column in enumerate(xored.T):
-        words[places + _WORD * number] ^= column
+    for number, column in enumerate(xored):
+        words[_WORD * number :][places] ^= column
     summed = np.zeros(size + _WORD, np.uint8)
     for number, column in enumerate(words.view(np.uint8).reshape(size, _WORD).T):
         summed[number : number + size] ^= column

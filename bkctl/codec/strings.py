@@ -11,7 +11,7 @@ import builtins
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import groupby
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +23,7 @@ U32 = npt.NDArray[np.uint32]
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
+_Number = TypeVar("_Number", bound=np.generic)
 
 _FEW = 1 << 16
 _FEW_ROWS = 64
@@ -86,6 +87,15 @@ def folded(operation: np.ufunc, rows: U8) -> U8:
         rows = np.concatenate((few.reshape(_FEW_ROWS, width), rows[whole:]))
     one: U8 = operation.reduce(rows, axis=0)
     return one
+
+
+def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
+    """The columns of a matrix as rows of a new one; each line of the cache is fetched once."""
+    columns = np.empty(matrix.shape[::-1], matrix.dtype)
+    step = _CACHED // max(1, matrix.strides[0]) + 1
+    for first in range(0, len(matrix), step):
+        columns[:, first : first + step] = matrix[first : first + step].T
+    return columns
 
 
 class ByteStrings:

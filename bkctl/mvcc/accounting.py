@@ -17,7 +17,7 @@ import numpy as np
 
 from bkctl.codec.crc64 import crc64, xored_crcs
 from bkctl.codec.memcomparable import decode
-from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, transposed
 from bkctl.errors import CorruptionError
 
 _WORD, _GROUP = 8, 9
@@ -103,10 +103,12 @@ def _not_memcomparable(keys: ByteStrings, rows: U8) -> Mask:
     is_odd: Mask = (lengths // _GROUP * _GROUP != lengths) | (lengths == 0)
     if is_odd.any():
         return is_odd
-    markers = np.ascontiguousarray(keys.last(1)[:, 0])
-    is_bad: Mask = (markers < _FULL - _WORD) | (markers == _FULL)
-    is_bad |= keys.words(-_GROUP) & _PADDING.take(markers) != 0
-    for end in range(_GROUP, rows.shape[1], _GROUP):
-        is_cut = rows[:, end - 1] != _FULL
-        is_bad |= is_cut if keys.width else is_cut & (lengths > end)
+    # Zeros follow the last marker, which is not full: all before it are, if there are so many.
+    markers = transposed(rows[:, _WORD::_GROUP])
+    last = markers[-1] if keys.width else keys.last(1).ravel()
+    is_bad: Mask = (last < _FULL - _WORD) | (last == _FULL)
+    is_bad |= keys.words(-_GROUP) & _PADDING.take(last) != 0
+    is_full = markers == _FULL
+    if np.count_nonzero(is_full) != int(keys.lengths.sum()) // _GROUP - len(keys):
+        is_bad |= is_full.sum(axis=0) != lengths // _GROUP - 1
     return is_bad

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from bkctl.codec.strings import U64, ByteStrings
+from bkctl.codec.strings import U64, ByteStrings, transposed
 
 SIZE = 16
 _MASK = (1 << 64) - 1
@@ -73,7 +73,8 @@ def _columns(keys: ByteStrings) -> Iterable[U64]:
         alike = int(keys.common[1:].min(initial=width))
     if 0 < width < 8:
         rows, width = np.pad(rows, ((0, 0), (0, 8 - width))), 8
-    for stop in range(8, width + 1, 8):
-        yield rows[: 1 if stop <= alike else None, stop - 8 : stop].view("<u8")[:, 0]
+    words = rows[:, : width - width % 8].view("<u8")
+    yield from words[:1, : alike // 8].T
+    yield from transposed(words[:, alike // 8 :])
     if width % 8:
         yield rows[:, -8:].view("<u8")[:, 0] >> np.uint64(64 - 8 * (width % 8))
