@@ -188,7 +188,8 @@ class Chains:
         return max(filter(is_wanted, wanted), key=self._order, default=None)
 
     def _order(self, backup: BackupSummary) -> tuple[object, ...]:
-        return (backup.facts.reach, backup.facts.end_ts or 0, *self._preference(backup))
+        facts = backup.facts
+        return (facts.reach, backup.as_of, facts.end_ts or 0, *self._preference(backup))
 
     def _complete(self, store_id: int | None) -> list[BackupSummary]:
         complete = [backup for backup in self._by_name.values() if backup.is_whole]

@@ -175,9 +175,10 @@ def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
     return ""
 
 
-def _newness(backup: BackupSummary) -> tuple[int, int, bool, float, str]:
+def _newness(backup: BackupSummary) -> tuple[int, int, int, bool, float, str]:
     """Of backups that end together a full one counts as the newest: it needs no other."""
-    return _reach(backup), _end_ts(backup), backup.facts.kind != "incr", backup.created, backup.name
+    is_full = backup.facts.kind != "incr"
+    return _reach(backup), backup.as_of, _end_ts(backup), is_full, backup.created, backup.name
 
 
 def _kept_by_rules(

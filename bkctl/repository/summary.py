@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
+from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.keys import MAX_TS
 from bkctl.repository.archive.backup_dir import DELETED_FIELD, BackupDir
@@ -186,6 +187,17 @@ class BackupSummary(Struct, frozen=True):
     def is_whole(self) -> bool:
         """Whether it is complete, and not partial for damage of its store."""
         return self.is_complete and not self.facts.is_partial
+
+    @property
+    def as_of(self) -> int:
+        """The latest time that it can tell of: its end, unless it was made before that came.
+
+        It orders backups of one `reach`, between which keys may have gone without a commit.
+        """
+        end_ts = self.facts.end_ts or 0
+        if not 0 < self.created * 1000 < physical_ms(end_ts):
+            return end_ts
+        return max(self.facts.reach, compose(int(self.created * 1000)))
 
     def is_of(self, store_id: int) -> bool:
         """Whether it is a backup of that store, and of no other beside it."""

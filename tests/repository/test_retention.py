@@ -271,3 +271,12 @@ def test_a_second_time_nothing_more_goes(backups: list[BackupSummary], policy: P
     staying = kept(backups, policy)
     left = [backup for backup in backups if backup.name in staying]
     assert kept(left, policy) == staying
+
+
+def test_an_end_that_had_not_come_does_not_make_a_backup_newer():
+    """Between them a table was dropped, which is no commit: both are complete through one time."""
+    made = START.timestamp()
+    ahead = backup("ahead", None, 30, through=ts(-1), created=made)
+    later = backup("later", None, 1, through=ts(-1), created=made + 2 * HOUR)
+    assert kept([ahead, later], Policy(last=1)) == ["later"]
+    assert Chains("local:///r", [ahead, later]).find("latest") == later
