@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from bkctl.codec.sorted_strings import common_with_previous, first_differences, search, stable_order
+from bkctl.codec.sorted_strings import first_differences, search, stable_order
 from bkctl.codec.stored_blocks import StoredBlocks, together
 from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars
 from bkctl.errors import CorruptionError
@@ -296,14 +296,12 @@ def _put_among(many: Columns, few: Columns) -> Columns | None:
 
     rows = _padded([many.keys, few.keys], [others, places])
     keys = ByteStrings.of_rows(rows, put(many.keys.lengths, few.keys.lengths))
-    if many.keys.common is None:
-        keys.common = common_with_previous(keys, rows)
-    else:
-        # Only the few, and those behind them, have new neighbours.
-        keys.common = put(many.keys.common, at)
-        new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
-        common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))
-        keys.common[new] = np.minimum(common, np.minimum(keys.lengths[new], keys.lengths[new - 1]))
+    assert many.keys.common is not None  # as of all that were decoded or merged
+    # Only the few, and those behind them, have new neighbours.
+    keys.common = put(many.keys.common, at)
+    new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
+    common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))
+    keys.common[new] = np.minimum(common, np.minimum(keys.lengths[new], keys.lengths[new - 1]))
     is_distinct = many.is_distinct and few.is_distinct and not len(same)
     return Columns(
         keys, put(many.trailers, few.trailers), _values_in(order, [many, few]), is_distinct
