@@ -68,14 +68,18 @@ def decode_blocks(
 
     Records that are not `wanted` may be left out. Raises CorruptionError where lengths do
     not fit, and for what RocksDB never makes though it could be read: keys over 4 KiB, runs of over
-    1,024 entries, blocks without entries. Raises TooManyError where it would give more than `most`.
+    1,024 entries, blocks without entries. With `most`, raises TooManyError where it would give
+    more, or their keys would take too much memory.
     """
     data = blocks.data
     # Read in order, it comes into the processor's cache at once; what follows jumps about in it.
     data[blocks.start : blocks.stop : _CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
     width = int(entries.key_lengths.max())
-    if width > MAX_KEY_SIZE or width * entries.shared.size > _MAX_UNFOLDED:
+    unfolded = width * entries.shared.size
+    if most is not None and unfolded > _MAX_UNFOLDED:
+        raise TooManyError(_MAX_UNFOLDED / unfolded)
+    if width > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
         raise CorruptionError(f"keys of {width} bytes, or too many of them in a block")
     chosen = None if wanted is None else wanted.choose(data, entries)
     if most is not None:

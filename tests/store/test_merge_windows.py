@@ -214,3 +214,13 @@ def test_a_window_has_no_more_where_records_become_small(runs, tmp_path, monkeyp
     assert keys == [key for key, _, _, _ in made]
     assert max(counts) <= 400
     assert len(counts) < 70
+
+
+def test_one_long_key_among_many_makes_a_window_smaller(tmp_path, monkeypatch):
+    """All keys of a window are unfolded to the longest; too much of that is no damage."""
+    keys = [b"row%04d" % i + bytes(900 * (i == 700)) for i in range(2000)]
+    tables, rng = MadeTables(tmp_path), random.Random(1)
+    tables.add(1, cut([(key, 1, VALUE, b"v") for key in keys], 20, rng), rng)
+    monkeypatch.setattr("bkctl.sst.columns._MAX_UNFOLDED", 200_000)
+    assert scanned(tables, b"", END, 1 << 20) == [(key, b"v") for key in keys]
+    tables.close()
