@@ -18,9 +18,10 @@ from __future__ import annotations
 import base64
 import re
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from itertools import chain, repeat
+from typing import NamedTuple
 
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
@@ -35,12 +36,38 @@ _COUNT, _MEMBER = struct.Struct("<I"), struct.Struct("<BI")
 _WHOLE, _NATURAL, _DOUBLE = struct.Struct("<q"), struct.Struct("<Q"), struct.Struct("<d")
 _SPECIAL = re.compile('["\\\\\x00-\x1f\u2028\u2029\ud800-\udfff]')
 _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+_SQL_TYPES = {_DATE: "DATE", _DATETIME: "DATETIME(6)", _TIMESTAMP: "DATETIME(6)", _TIME: "TIME(6)"}
+_VAR_STRING = 253
+"""The type of the opaque value that TiDB creates from a hexadecimal literal."""
+
+
+class TypedValue(NamedTuple):
+    """A value that JSON text can only show as a string: its path, and SQL that evaluates to it."""
+
+    path: str
+    expression: str
 
 
 def json_text(stored: bytes) -> str:
-    """The document as text; CorruptionError for what is none."""
+    """Return the document as TiDB displays it; raise CorruptionError if it is invalid."""
     try:
-        return _Document(stored).text()
+        return _Document(stored, _FIXED).text()
+    except (IndexError, struct.error, UnicodeDecodeError):
+        raise CorruptionError("a JSON document is cut short") from None
+
+
+def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
+    """Return text that parses to the same document, and the values whose types text cannot keep.
+
+    TiDB displays the DOUBLE 10.0 as 10, which parses to an INTEGER; this text has 10.0.
+    Raise CorruptionError if the document is invalid.
+    """
+    try:
+        document = _Document(stored, _FIXED_FOR_LOADING)
+        text = document.text()
+        if not document.has_typed_values:
+            return text, []
+        return text, list(_Document(stored, _FIXED).typed_values())
     except (IndexError, struct.error, UnicodeDecodeError):
         raise CorruptionError("a JSON document is cut short") from None
 
@@ -56,11 +83,17 @@ def real_text(number: float) -> str:
     return f"{mantissa}e{exponent:+}"
 
 
+def _real_with_point(data: bytes, at: int) -> str:
+    shown = real_text(_DOUBLE.unpack_from(data, at)[0])
+    return shown if "." in shown or "e" in shown else f"{shown}.0"
+
+
 class _Document:
     """Reads a document; no byte may be of two values, or a damaged one could grow without end."""
 
-    def __init__(self, data: bytes) -> None:
-        self._data, self._left = data, len(data)
+    def __init__(self, data: bytes, fixed: dict[int, Callable[[bytes, int], str]]) -> None:
+        self._data, self._left, self._fixed = data, len(data), fixed
+        self.has_typed_values = False
 
     def text(self) -> str:
         """The whole of it, which may be nested thousands deep, as calls may not."""
@@ -75,6 +108,28 @@ class _Document:
             else:
                 shown.append(self._scalar(*piece))
         return "".join(shown)
+
+    def typed_values(self) -> Iterator[TypedValue]:
+        """Yield the dates, times and binary strings of a document that `text` has accepted."""
+        data = self._data
+        to_come = [("$", data[0], 1)]
+        while to_come:
+            path, kind, at = to_come.pop()
+            if kind in _SQL_TYPES:
+                shown = self._scalar(kind, at)[1:-1]
+                yield TypedValue(path, f"CAST('{shown}' AS {_SQL_TYPES[kind]})")
+            elif kind == _OPAQUE and data[at] == _VAR_STRING:
+                yield TypedValue(path, f"x'{self._text(at + 1).hex()}'")
+            elif kind in (OBJECT, ARRAY) and (count := _COUNT.unpack_from(data, at)[0]):
+                if kind == OBJECT:
+                    steps = [f".{name.lstrip('{, ')[:-2]}" for name in self._names(at, count)]
+                else:
+                    steps = [f"[{index}]" for index in range(count)]
+                members = self._take(at + 8 + (6 * count if kind == OBJECT else 0), 5 * count)
+                to_come += (
+                    (path + step, own, at + place)
+                    for step, (own, place) in zip(steps, _MEMBER.iter_unpack(members), strict=True)
+                )
 
     def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
         """Text, and the kinds and places of containers in it; what comes first is last."""
@@ -110,7 +165,9 @@ class _Document:
         return _names_in(places, text) if known else _names_in.__wrapped__(places, text)
 
     def _scalar(self, kind: int, at: int) -> str:
-        if (read := _FIXED.get(kind)) is not None:
+        if kind >= _OPAQUE:
+            self.has_typed_values = True
+        if (read := self._fixed.get(kind)) is not None:
             return read(self._data, at)
         if kind == TEXT:
             return f'"{_escaped(self._text(at))}"'
@@ -189,3 +246,5 @@ _FIXED: dict[int, Callable[[bytes, int], str]] = {
     _TIME: _time,
 }
 """What all values of a kind take the same room for."""
+
+_FIXED_FOR_LOADING = _FIXED | {REAL: _real_with_point}

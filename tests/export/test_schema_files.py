@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from bkctl.restore.export.comments import with_client_safe_comments
 from bkctl.restore.export.schema_files import SchemaFiles
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.tidb.model import read_model
@@ -60,8 +61,7 @@ def test_policies_come_that_tables_refer_to() -> None:
     texts = SchemaFiles([SHOP], [of], [json.dumps(each).encode() for each in policies]).texts
     created = texts["near-placement-policy-create.sql"].splitlines()[-1]
     assert created == (
-        "/*T![placement] CREATE PLACEMENT POLICY IF NOT EXISTS `near` REGIONS='eu,us' "
-        "FOLLOWERS=4 */;"
+        "/*!99999 CREATE PLACEMENT POLICY IF NOT EXISTS `near` REGIONS='eu,us' FOLLOWERS=4 */;"
     )
     assert not [name for name in texts if "unused" in name]
 
@@ -79,20 +79,49 @@ def test_what_no_statement_has_costs_no_table() -> None:
     ]
 
 
-@pytest.mark.parametrize(("counter", "value"), [(5, 4), (-7, -8)])
-def test_a_sequence_goes_on_and_is_nothing_to_mysql(counter: int, value: int) -> None:
+@pytest.mark.parametrize(
+    ("start", "increment", "last", "positioning"),
+    [
+        (1, 1, 4, ["RESTART WITH 5"]),
+        (9, -2, 5, ["RESTART WITH 3"]),
+        (9, -3, 0, ["RESTART WITH -3"]),
+        (-9, 4, -4, ["RESTART WITH -1"]),
+        (5, 1, 4, []),
+        (5, -1, 6, []),
+        (1, 3, 9, ["RESTART WITH 7", "DO NEXTVAL(`s`)"]),
+    ],
+)
+def test_a_sequence_continues_and_mysql_skips_it(
+    start: int, increment: int, last: int, positioning: list[str]
+) -> None:
     sequence = {
-        "sequence_start": 1,
+        "sequence_start": start,
         "sequence_cache": False,
         "sequence_cycle": False,
-        "sequence_min_value": 1,
+        "sequence_min_value": -9,
         "sequence_max_value": 9,
-        "sequence_increment": 1,
+        "sequence_increment": increment,
         "sequence_cache_value": 0,
         "sequence_comment": "*/ DROP",
     }
-    texts = SchemaFiles([SHOP], [table("s", sequence=sequence, auto_inc_id=counter)]).texts
+    texts = SchemaFiles([SHOP], [table("s", sequence=sequence, auto_inc_id=last + 1)]).texts
     statements = texts["shop.s-schema-sequence.sql"].splitlines()[4:]
-    assert all(line.startswith(("/*T! ", "/*M!100300 ")) for line in statements)
     assert all(line.count("*/") == 1 and line.endswith(" */;") for line in statements)
-    assert f"/*T! SELECT SETVAL(`s`, {value}) */;" in statements
+    for opening in ("/*!99999 ", "/*M!100300 "):
+        own = [line[len(opening) : -4] for line in statements if line.startswith(opening)]
+        assert len(own) * 2 == len(statements)
+        assert [each.removeprefix("ALTER SEQUENCE `s` ") for each in own[1:]] == positioning
+
+
+@pytest.mark.parametrize(
+    ("statement", "written"),
+    [
+        ("a /*T![auto_rand] AUTO_RANDOM(5) */ b", "a /*!99999 AUTO_RANDOM(5) */ b"),
+        ("/*T! A=1 */ /*T! B=2 */", "/*!99999 A=1 */ /*!99999 B=2 */"),
+        ("`/*T! a */` DEFAULT 'it''s \\' /*T! b */'", "`/*T! a */` DEFAULT 'it''s \\' /*T! b */'"),
+        ("/*T![placement] REGIONS='*/ x' */", "/*!99999 REGIONS='*\\/ x' */"),
+        ("/*T![ttl] TTL=`*/; DROP` */", "TTL=`*/; DROP`"),
+    ],
+)
+def test_tidb_comments_are_written_so_that_clients_keep_them(statement: str, written: str) -> None:
+    assert with_client_safe_comments(statement) == written

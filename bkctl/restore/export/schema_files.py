@@ -7,8 +7,11 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
+from bkctl.restore.export.comments import for_tidb, with_client_safe_comments
 from bkctl.restore.export.names import stem
 from bkctl.restore.export.placement import create_policies, policies_of
+from bkctl.restore.export.portability import portable_statement
+from bkctl.restore.export.sequences import sequence_statements
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.tidb.create_table import constraint_of, create_database, create_statement, quoted
 from bkctl.tidb.model import Name, Table
@@ -26,7 +29,11 @@ _NAME_LENGTH = 64
 
 
 class SchemaFiles:
-    """Contents of files by their names; `notes` are what people should know of them."""
+    """Contents of files by their names; `notes` are what people should know of them.
+
+    `setup_files` create the policies and databases, in that order. `table_files` and `view_files`
+    map the stem of each of the `tables` to the file that creates it; a view has one of each.
+    """
 
     def __init__(
         self,
@@ -38,9 +45,13 @@ class SchemaFiles:
         tables = list(tables)
         self.texts: dict[str, str] = {}
         self.notes: list[str] = []
+        self.tables: list[ExportedTable] = []
+        self.setup_files: list[str] = []
+        self.table_files: dict[str, str] = {}
+        self.view_files: dict[str, str] = {}
         self._foreign_keys: set[tuple[str, str]] = set()
         for name, statement in create_policies(policies, policies_of(tables)):
-            self._add(f"{stem(name)}-placement-policy-create.sql", statement)
+            self._add_setup(f"{stem(name)}-placement-policy-create.sql", statement)
         for database in databases:
             self._add_database(database)
         for table in tables:
@@ -54,9 +65,14 @@ class SchemaFiles:
     def _add_database(self, database: DatabaseInfo) -> None:
         name = f"IF NOT EXISTS {quoted(database.name)}"  # every TiDB has one called test
         statement = create_database(database.document, name)
-        self._add(f"{stem(database.name)}-schema-create.sql", statement)
+        self._add_setup(f"{stem(database.name)}-schema-create.sql", statement)
+
+    def _add_setup(self, name: str, statement: str) -> None:
+        self.setup_files.append(name)
+        self._add(name, statement)
 
     def _add_table(self, table: ExportedTable) -> None:
+        self.tables.append(table)
         name = quoted(table.name)
         model = self._without_columnar(table)
         try:
@@ -66,16 +82,20 @@ class SchemaFiles:
                 f"table {table.shown_name}: {e}, so there is no statement that creates it"
             )
             return
+        file = f"{table.stem}-schema{'' if model.sequence is None else '-sequence'}.sql"
+        self.table_files[table.stem] = file
         if model.sequence is not None:
-            self._add(f"{table.stem}-schema-sequence.sql", *_sequence(model, name, statement))
+            statements = sequence_statements(model.sequence, name, statement, model.auto_inc_id - 1)
+            self._add(file, *statements)
         elif model.view is not None:
             # What loads tables first finds one in the view's place, which then goes.
             columns = ",".join(f"{quoted(each.name.text)} int" for each in model.columns)
-            self._add(f"{table.stem}-schema.sql", f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+            self._add(file, f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
             drops = f"DROP TABLE IF EXISTS {name}", f"DROP VIEW IF EXISTS {name}"
-            self._add(f"{table.stem}-schema-view.sql", *drops, statement)
+            self.view_files[table.stem] = f"{table.stem}-schema-view.sql"
+            self._add(self.view_files[table.stem], *drops, statement)
         else:
-            self._add(f"{table.stem}-schema.sql", statement)
+            self._add(file, portable_statement(model, statement), *_high_counter(model, name))
 
     def _without_columnar(self, table: ExportedTable) -> Table:
         """The table without indexes that no statement of ours has."""
@@ -104,14 +124,12 @@ class SchemaFiles:
             yield constraint_of(replace(each, name=Name(name)), to)
 
     def _add(self, name: str, *statements: str) -> None:
-        self.texts[name] = _HEAD + "".join(f"{each};\n" for each in statements)
+        self.texts[name] = _HEAD + "".join(
+            f"{with_client_safe_comments(each)};\n" for each in statements
+        )
 
 
-def _sequence(model: Table, name: str, statement: str) -> Iterator[str]:
-    """What TiDB and MariaDB read; MySQL has none."""
-    statements = [statement]
-    if model.auto_inc_id != 1:  # below 1 for those that descend
-        statements.append(f"SELECT SETVAL({name}, {model.auto_inc_id - 1})")
-    for each in (statement.replace("*/", "*\\/") for statement in statements):
-        yield f"/*T! {each} */"
-        yield f"/*M!100300 {each} */"
+def _high_counter(model: Table, name: str) -> Iterator[str]:
+    """Yield the statement that sets an AUTO_INCREMENT value too high for TiDB's CREATE TABLE."""
+    if model.auto_inc_id >= 1 << 63:
+        yield for_tidb(f"ALTER TABLE {name} AUTO_INCREMENT={model.auto_inc_id}")

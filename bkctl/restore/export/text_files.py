@@ -18,15 +18,28 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from bkctl.codec.escaped import in_hex
+from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.errors import CorruptionError
 from bkctl.restore.export.arrays import binary_array, is_bytes
 from bkctl.restore.export.columns import Rows
+from bkctl.restore.export.comments import for_tidb
+from bkctl.restore.export.sql_literals import holds_unchecked_bytes, json_wrapper
 from bkctl.tidb import values as kinds
+from bkctl.tidb.cells import DamagedRowError
 from bkctl.tidb.create_table import quoted
+from bkctl.tidb.json_values import json_for_loading
 from bkctl.tidb.model import Column
 from bkctl.tidb.table_rows import ColumnCells
 
 _STATEMENT_BYTES = 1 << 20
 """What a server takes at once, however it is set."""
+
+LENIENT_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
+_SQL_MODE = f"STRICT_ALL_TABLES,{LENIENT_SQL_MODE}"
+"""Keeps an ID of 0 and invalid dates, and makes a value that does not fit its column an error."""
+
+_LARGEST_FLOAT = (b"3.4028235e38", b"3.4028234e38")
+"""The shortest text of the largest FLOAT, which is out of range, and one that is within range."""
 
 Zone = Callable[[kinds.Moments], kinds.Moments]
 """Gives the time of day of a zone for TIMESTAMPs, which are in UTC."""
@@ -109,32 +122,32 @@ class SqlRows(TextRows):
 
     @property
     def head(self) -> bytes:
-        allowing = b"/*T![auto_rand] SET allow_auto_random_explicit_insert=1*/;\n"
-        return (
-            b"/*!40101 SET NAMES utf8mb4*/;\n"
-            b"/*!40014 SET FOREIGN_KEY_CHECKS=0*/;\n"
-            b"/*!40101 SET SQL_MODE='NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES'*/;\n"
-            b"/*!40103 SET TIME_ZONE='+00:00'*/;\n" + (allowing if self._is_random else b"")
-        )
+        return session_settings("+00:00", is_random=self._is_random).encode()
 
     def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
         pieces: list[pa.Array | bytes] = [b"("]
+        has_invalid_enum = np.zeros(len(rows), np.bool_)
         for column in self._columns:
             cells = rows.cells(column)
             pieces.append(b"," if len(pieces) > 1 else b"")
-            if column.type.kind in kinds.NUMBERS:
-                texts = self._texts(column, cells)
-                pieces.append(texts.fill_null(b"NULL") if texts.null_count else texts)
-            elif is_bytes(column):
-                texts = binary_array(
-                    in_hex(kinds.texts(column, cells.values)), cells.is_null, pa.binary()
-                )
-                pieces += _enclosed(texts, b"x'", b"'", b"NULL")
-            else:
-                texts = _escaped(self._texts(column, cells), self._escapes)
-                pieces += _enclosed(texts, b"'", b"'", b"NULL")
+            literals = self._literals(column, cells)
+            if column.type.kind == kinds.ENUM and (is_invalid := _is_invalid_enum(cells)).any():
+                literals = [pc.if_else(is_invalid, b"0", _side_by_side(literals, len(rows)))]
+                has_invalid_enum |= is_invalid
+            pieces += literals
         pieces.append(b"),\n")
         joined = _side_by_side(pieces, len(rows))
+        if not has_invalid_enum.any():
+            yield from self._statements(joined)
+            return
+        # Strict mode rejects the error value of an ENUM, so only these rows are loaded without it.
+        yield from self._statements(joined.filter(~has_invalid_enum))
+        yield _set_sql_mode(LENIENT_SQL_MODE).encode()
+        yield from self._statements(joined.filter(has_invalid_enum))
+        yield _set_sql_mode(_SQL_MODE).encode()
+
+    def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
+        """Yield INSERT statements for rows that each end with a comma and a newline."""
         names = ",".join(quoted(each.name.text) for each in self._columns)
         begun = f"INSERT INTO {quoted(self._table)} ({names}) VALUES\n".encode()
         ends = np.frombuffer(joined.buffers()[1], np.int32)[joined.offset :][: len(joined) + 1]
@@ -147,13 +160,83 @@ class SqlRows(TextRows):
             yield b";\n"
             first = last
 
+    def _literals(self, column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
+        """Return the SQL literals of a column, in pieces that are to be joined row by row."""
+        if column.type.kind in kinds.NUMBERS:
+            texts = self._texts(column, cells)
+            return [texts.fill_null(b"NULL") if texts.null_count else texts]
+        if is_bytes(column):
+            return _hexadecimal(column, cells)
+        if column.type.kind == kinds.JSON:
+            return self._json_literals(cells)
+        texts = self._texts(column, cells)
+        literals = self._strings(texts)
+        if holds_unchecked_bytes(column):
+            is_ascii = pc.string_is_ascii(texts.view(pa.string())).fill_null(True)
+            if is_ascii.false_count:
+                both = (literals, _hexadecimal(column, cells))
+                return [pc.if_else(is_ascii, *(_side_by_side(each, len(texts)) for each in both))]
+        return literals
+
+    def _strings(self, texts: pa.Array) -> list[pa.Array | bytes]:
+        return _enclosed(_escaped(texts, self._escapes), b"'", b"'", b"NULL")
+
+    def _json_literals(self, cells: ColumnCells) -> list[pa.Array | bytes]:
+        texts, wrappers = [], {}
+        for row, stored in enumerate(cells.values.tolist()):
+            try:
+                text, typed = json_for_loading(stored) if stored else ("", [])
+            except CorruptionError as e:
+                raise DamagedRowError(row, str(e)) from None
+            texts.append(text.encode())
+            if typed:
+                wrappers[row] = json_wrapper(typed)
+        literals = self._strings(binary_array(ByteStrings.of(texts), cells.is_null, pa.binary()))
+        if not wrappers:
+            return literals
+        before, after = zip(
+            *(wrappers.get(row, (b"", b"")) for row in range(len(texts))), strict=True
+        )
+        return [pa.array(before, pa.binary()), *literals, pa.array(after, pa.binary())]
+
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
         if column.type.kind in kinds.REALS:  # with all digits, to be read again
             is_single = column.type.kind == kinds.FLOAT
             numbers = kinds.reals(cells.values)
             shown = kinds.real_texts(numbers, is_single=is_single, is_short=False)
-            return binary_array(shown, cells.is_null, pa.binary())
+            texts = binary_array(shown, cells.is_null, pa.binary())
+            return _escaped(texts, [_LARGEST_FLOAT]) if is_single else texts
         return super()._texts(column, cells)
+
+
+def session_settings(time_zone: str, *, is_random: bool) -> str:
+    """Return the statements that prepare a session to store rows unchanged.
+
+    `time_zone` is a valid zone name or offset; `is_random` says that the table has AUTO_RANDOM.
+    """
+    allowing = f"{for_tidb('SET allow_auto_random_explicit_insert=1')};\n"
+    return (
+        "/*!40101 SET NAMES utf8mb4*/;\n"
+        "/*!40014 SET FOREIGN_KEY_CHECKS=0*/;\n"
+        f"{_set_sql_mode(_SQL_MODE)}"
+        f"/*!40103 SET TIME_ZONE='{time_zone}'*/;\n"
+        "/*!40101 SET AUTOCOMMIT=1*/;\n" + (allowing if is_random else "")
+    )
+
+
+def _set_sql_mode(mode: str) -> str:
+    return f"/*!40101 SET SQL_MODE='{mode}'*/;\n"
+
+
+def _is_invalid_enum(cells: ColumnCells) -> Mask:
+    """Return which cells have the index 0, which a server stores for a name it does not know."""
+    is_invalid: Mask = (kinds.unsigned(cells.values) == 0) & ~cells.is_null
+    return is_invalid
+
+
+def _hexadecimal(column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
+    texts = binary_array(in_hex(kinds.texts(column, cells.values)), cells.is_null, pa.binary())
+    return _enclosed(texts, b"x'", b"'", b"NULL")
 
 
 def _enclosed(texts: pa.Array, before: bytes, behind: bytes, null: bytes) -> list[pa.Array | bytes]:

@@ -1,0 +1,76 @@
+"""Executable comments, which let one SQL file serve TiDB, MySQL and MariaDB.
+
+    /*T![feature] … */   TiDB's own form. The mariadb client, and the mysql client before 8.1,
+                         remove it unless they run with --comments.
+    /*!99999 … */        Every client sends it. TiDB runs it, because it ignores the version
+                         number. MySQL and MariaDB skip it.
+    /*!80016 … */        TiDB and MySQL 8.0.16 or later run it.
+    /*M!100300 … */      Only MariaDB runs it.
+
+An export uses the second form instead of the first, so that its result does not depend on the
+options of the client.
+"""
+
+from __future__ import annotations
+
+import re
+
+_TIDB, _MYSQL, _MARIADB = "/*!99999", "/*!80016", "/*M!100300"
+_QUOTED = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`"""
+_TIDB_COMMENT = re.compile(
+    rf"{_QUOTED}|/\*T!(?:\[[\w,]*\])?(?P<body>(?:{_QUOTED}|[^'\"`])*?)\*/", re.DOTALL
+)
+_STRING_OR_NAME = re.compile(_QUOTED, re.DOTALL)
+
+
+def for_tidb(sql: str) -> str:
+    """Return `sql` in a comment that only TiDB runs."""
+    return _commented(_TIDB, sql)
+
+
+def for_tidb_and_mysql(sql: str) -> str:
+    """Return `sql` in a comment that MariaDB skips."""
+    return _commented(_MYSQL, sql)
+
+
+def for_mariadb(sql: str) -> str:
+    """Return `sql` in a comment that only MariaDB runs."""
+    return _commented(_MARIADB, sql)
+
+
+def fits_in_comment(sql: str) -> bool:
+    """Return whether `sql` can be put in a comment: no quoted name in it has a comment mark."""
+    return not _has_comment_mark(_with_safe_strings(sql))
+
+
+def with_client_safe_comments(statement: str) -> str:
+    """Return `statement` with each of TiDB's own comments in the form that clients keep."""
+
+    def rewrite(found: re.Match[str]) -> str:
+        return found[0] if found["body"] is None else for_tidb(found["body"].strip())
+
+    return _TIDB_COMMENT.sub(rewrite, statement)
+
+
+def _commented(opening: str, sql: str) -> str:
+    """Return `sql` in a comment, or without one if a name in it would end the comment.
+
+    A server that skips a comment ignores the quotes in it, and would run the rest of such a name
+    as SQL. Without the comment, that server reports a syntax error instead.
+    """
+    return f"{opening} {_with_safe_strings(sql)} */" if fits_in_comment(sql) else sql
+
+
+def _with_safe_strings(sql: str) -> str:
+    """Return `sql` with a backslash inside each comment mark that is part of a string literal."""
+
+    def escape(found: re.Match[str]) -> str:
+        if found[0].startswith("`"):
+            return found[0]
+        return found[0].replace("*/", "*\\/").replace("/*", "/\\*")
+
+    return _STRING_OR_NAME.sub(escape, sql)
+
+
+def _has_comment_mark(sql: str) -> bool:
+    return "*/" in sql or "/*" in sql

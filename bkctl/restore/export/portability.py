@@ -1,0 +1,30 @@
+"""Changes to a CREATE TABLE statement that let MariaDB store the rows that TiDB had.
+
+TiDB reads the changed statement as it reads the original one.
+"""
+
+from __future__ import annotations
+
+from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb, for_tidb_and_mysql
+from bkctl.tidb.create_table import quoted, type_of
+from bkctl.tidb.model import Table
+from bkctl.tidb.values import VECTOR
+
+
+def portable_statement(table: Table, statement: str) -> str:
+    """Return `statement`, the CREATE TABLE of `table`, with alternatives for MariaDB.
+
+    MariaDB gets a text column for a vector. It does not get an unenforced CHECK constraint, which
+    it would enforce against rows that may violate it.
+    """
+    for column in table.columns:
+        if column.type.kind == VECTOR:
+            start, kind = f"\n  {quoted(column.name.text)} ", type_of(column.type)
+            either = f"{for_tidb(kind)} {for_mariadb('longtext')}"
+            statement = statement.replace(start + kind, start + either)
+    for constraint in table.constraint_info or ():
+        clause = f",\n  CONSTRAINT {quoted(constraint.name.text)} CHECK ({constraint.expr_string})"
+        if not constraint.enforced and fits_in_comment(clause):
+            hidden = for_tidb_and_mysql(f"{clause} NOT ENFORCED")
+            statement = statement.replace(f"{clause} /*!80016 NOT ENFORCED */", f" {hidden}")
+    return statement

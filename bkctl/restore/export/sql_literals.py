@@ -1,0 +1,31 @@
+"""SQL literals for the values whose displayed text would be stored as a different value."""
+
+from __future__ import annotations
+
+from bkctl.restore.export.comments import for_tidb
+from bkctl.tidb.create_table import text_of
+from bkctl.tidb.json_values import TypedValue
+from bkctl.tidb.model import Column
+from bkctl.tidb.values import TEXTS
+
+_SINGLE_BYTE = frozenset({"latin1", "ascii"})
+
+
+def holds_unchecked_bytes(column: Column) -> bool:
+    """Return whether a text column has to be loaded as bytes.
+
+    TiDB stores the bytes that a client sends to a latin1 column without converting them, so they
+    can be in any encoding. MySQL would convert them from UTF-8, and store ? where that fails.
+    """
+    return column.type.kind in TEXTS and column.type.charset in _SINGLE_BYTE
+
+
+def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
+    """Return the SQL before and after a JSON literal that restores the types of its values.
+
+    It is in comments, because Lightning reads only literals and MariaDB stores JSON as text.
+    """
+    if not typed:
+        return b"", b""
+    pairs = ",".join(f"{text_of(each.path)},{each.expression}" for each in typed)
+    return for_tidb("JSON_REPLACE(").encode(), for_tidb(f",{pairs})").encode()
