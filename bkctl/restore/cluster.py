@@ -308,7 +308,8 @@ class _Run:
         what, now = self._request.what, self._pd.tso()
         reader = Reader(self._layout, self._pd, self._plan.end_ts or now)
         chain = open_chain(self._storage, self._plan.chain[-1].name, cipher=what.cipher)
-        compare = ReadBack(self._layout, reader, chain, physical_ms(now) // 1000).compare
+        full = frozenset(each.name for each in self._plan.chain if not each.facts.start_ts)
+        compare = ReadBack(self._layout, reader, chain, physical_ms(now) // 1000, full).compare
         differences: list[Difference] = []
         pairs = 0
         with self._pd.threads(what.jobs, "read") as threads:

@@ -1,8 +1,9 @@
 """Reads what was restored back through the cluster, and compares it with what the backup says.
 
 Range by range, pairs are counted, with their bytes and the XOR of their CRC-64s (of user key and
-value), as backupmeta has them. Where a range is one backup's alone, that is what is expected; where
-several went into it, or pairs may expire, the backups are read once more.
+value), as backupmeta has them. Those totals are used where only the full backup has files for a
+range. Everywhere else the backups are read again: the totals of an incremental backup include its
+delete records, and RawKV pairs may have expired.
 """
 
 from __future__ import annotations
@@ -73,12 +74,17 @@ def segments_of(files: Sequence[PlannedFile]) -> Iterator[Segment]:
 
 
 class ReadBack(Struct, frozen=True):
-    """For many threads; `now` is the unix second by which pairs with a time to live are judged."""
+    """Compares segments with the cluster; several threads may share it.
+
+    `now` is the Unix time, in seconds, at which RawKV expiry is evaluated. `full_backups` are the
+    names of the chain's backups that are not incremental.
+    """
 
     layout: Layout
     reader: Reader
     chain: ChainReader
     now: int
+    full_backups: frozenset[str]
 
     def compare(self, segment: Segment) -> tuple[int, Difference | None]:
         """How many pairs the cluster has, and where that is not as it should be, how so."""
@@ -90,11 +96,12 @@ class ReadBack(Struct, frozen=True):
         return found.pairs, None if is_equal else Difference(segment.keys, expected, found)
 
     def _told(self, segment: Segment) -> Sums | None:
-        """What backupmeta says, where it says it of these very keys."""
+        """Return backupmeta's totals if they describe exactly the segment's visible pairs."""
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}
         is_whole = all(each.window is None and each.keys == segment.keys for each in segment.files)
-        if len(backups) != 1 or not is_whole or (self.layout.is_raw and self.layout.api_version):
+        may_expire = self.layout.is_raw and self.layout.api_version
+        if len(backups) != 1 or not backups <= self.full_backups or not is_whole or may_expire:
             return None
         for planned in segment.files:
             sums.pairs += planned.file.total_kvs
