@@ -16,6 +16,12 @@ from hypothesis import HealthCheck, settings
 
 # As in bkctl itself. Before numpy is loaded; a third of the whole suite's time is its threads'.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# No test may ask a cloud's metadata server. Google's library reads its variable when it is
+# imported, so these are set before any import of bkctl. Child processes inherit them.
+os.environ["NO_GCE_CHECK"] = "true"
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+# A developer's own emulator must not receive the requests of tests.
+os.environ.pop("STORAGE_EMULATOR_HOST", None)
 
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.meta import BackupMeta

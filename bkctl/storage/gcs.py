@@ -39,7 +39,12 @@ from bkctl.storage.base import Storage, already_exists, changed, failure, not_fo
 from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
 from bkctl.storage.cloud_options import ca_option, check_options, endpoint_option, timeouts_option
 from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
-from bkctl.storage.gcs_client import Adapter, open_session
+from bkctl.storage.gcs_client import (
+    Adapter,
+    emulator_endpoint,
+    open_anonymous_session,
+    open_session,
+)
 from bkctl.storage.gcs_upload import CHUNK_MULTIPLE, Session, SessionUpload
 from bkctl.storage.retention import COMPLIANCE, KEPT, Retention
 from bkctl.storage.retry import RetryStorage
@@ -64,6 +69,8 @@ def open_bucket(spec: StorageSpec) -> GcsStorage:
     """Open a bucket without retries."""
     endpoint = endpoint_option(spec)
     check_options(spec)
+    if endpoint is None and (emulator := emulator_endpoint()) is not None:
+        return GcsStorage(spec, open_anonymous_session(), emulator)
     return GcsStorage(spec, open_session(spec, endpoint or _DEFAULT_ENDPOINT), endpoint)
 
 

@@ -19,6 +19,7 @@ from google.auth.exceptions import DefaultCredentialsError, GoogleAuthError
 from google.auth.transport.requests import AuthorizedSession, Request
 from requests.adapters import HTTPAdapter
 
+from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_small
 from bkctl.storage.base import failure
 from bkctl.storage.cloud_options import ca_option
@@ -37,6 +38,36 @@ _PAUSES = (1.0, 2.0, 4.0, 8.0)
 
 # Its warnings come before every error that we raise, and would be printed beside it.
 logging.getLogger("google.auth").addHandler(logging.NullHandler())
+
+
+def emulator_endpoint() -> str | None:
+    """Return the URL that STORAGE_EMULATOR_HOST names, or None if it is unset or empty.
+
+    Google's Python client expects a URL there, and the Go client also accepts HOST:PORT, which
+    means HTTP. Raises UsageError for anything else, so that a mistake never selects the real
+    service.
+    """
+    value = os.environ.get("STORAGE_EMULATOR_HOST", "").strip()
+    if not value:
+        return None
+    url = value if "://" in value else f"http://{value}"
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid or any(character in "@?#" or character.isspace() for character in url):
+        # The value is not shown, because it may contain a password.
+        raise UsageError(
+            "cannot use the Google Cloud Storage emulator: STORAGE_EMULATOR_HOST is not a valid "
+            "address. Set it to HOST:PORT or http://HOST:PORT, or unset it to use the real service."
+        )
+    return url.rstrip("/").removesuffix("/storage/v1")
+
+
+def open_anonymous_session() -> requests.Session:
+    """Return a session for an emulator, which neither looks for credentials nor sends any."""
+    return AuthorizedSession(AnonymousCredentials())  # type: ignore[no-untyped-call]
 
 
 def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
