@@ -13,6 +13,7 @@ from bkctl.commands.amounts import size
 from bkctl.commands.grouping import Group
 from bkctl.commands.options import ProgressMode, option
 from bkctl.commands.restore_as_new import AsNew
+from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui import log
 from bkctl.ui.human import format_count, format_duration, format_size
@@ -68,6 +69,14 @@ class IntoCluster(Group, frozen=True):
     verify: Annotated[
         bool, option("--verify", help="With --pd: read all back, and compare it with the backup.")
     ] = False
+    disable_ttl: Annotated[
+        bool,
+        option(
+            "--disable-ttl",
+            help="With --pd: restore TiDB's tables with TTL_ENABLE='OFF', so that TTL jobs do not "
+            "delete restored rows.",
+        ),
+    ] = False
     region_size: Annotated[
         str | None,
         option(
@@ -83,6 +92,11 @@ class IntoCluster(Group, frozen=True):
         """What is asked for, of the cluster of `pd`."""
         from bkctl.restore.cluster import DEFAULT_REGION_SIZE, ClusterRequest
 
+        if self.disable_ttl and self.as_new:
+            raise UsageError(
+                "--disable-ttl cannot be used with --as-new, which does not change schemas. Remove "
+                "it, and run SET GLOBAL tidb_ttl_job_enable = OFF in TiDB before the restore."
+            )
         region_size = DEFAULT_REGION_SIZE
         if self.region_size:
             region_size = size("--region-size", self.region_size)
@@ -96,17 +110,23 @@ class IntoCluster(Group, frozen=True):
             rate_limit=what.rate_limit,
             region_size=region_size,
             work_dir=work_dir,
+            disable_ttl=self.disable_ttl,
         )
 
 
-def tell_restore(document: object, plan: RestorePlan, findings: Sequence[Finding]) -> None:
+def tell_restore(
+    document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
+) -> None:
     """Tell those who watch over a restore, of whatever kind, what came of it."""
     tasks.tell(
         document,
         name=plan.chain[-1].name,
         files=len(plan.files),
         size=plan.size,
-        errors=(Failure("corruption", str(finding)) for finding in findings),
+        errors=[
+            *(Failure("corruption", str(finding)) for finding in findings),
+            *(Failure("other", message) for message in failures),
+        ],
     )
 
 
@@ -114,6 +134,7 @@ def into_cluster(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
     """Restore, or only plan it, and say what came of it; the exit code."""
+    from bkctl.commands import restore_settings
     from bkctl.restore.cluster import plan_into_cluster, restore_into_cluster
     from bkctl.ui.transfer import TransferLine
 
@@ -129,12 +150,30 @@ def into_cluster(
         finally:
             line.close()
     document = _document(request, result, dry_run=dry_run)
-    tell_restore(document, result.plan, result.findings)
+    settings = result.settings
+    failures = (
+        list(restore_settings.describe_failures(settings, dry_run=dry_run)) if settings else []
+    )
+    document["settings"] = (
+        restore_settings.build_document(settings, dry_run=dry_run) if settings else None
+    )
+    tell_restore(document, result.plan, result.findings, failures)
     if as_json:
         print_json(document)
     else:
-        _print(Page.of_stdout(), request, result, dry_run=dry_run)
-    return 5 if result.findings or result.differences else 0
+        page = Page.of_stdout()
+        _print(page, request, result, dry_run=dry_run)
+        if settings:
+            restore_settings.print_report(page, settings, dry_run=dry_run)
+    for message in (
+        restore_settings.describe_warnings(settings, dry_run=dry_run) if settings else ()
+    ):
+        log.warning("settings", message)
+    for message in failures:
+        log.error("settings", message)
+    if result.findings or result.differences:
+        return 5
+    return 1 if failures else 0
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:
@@ -142,6 +181,8 @@ def _status(result: ClusterResult, *, dry_run: bool) -> str:
         return "damaged"
     if result.differences:
         return "different"
+    if result.has_failed_settings:
+        return "incomplete"
     return "planned" if dry_run else "ok"
 
 
@@ -191,6 +232,8 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         state = "nothing is restored, as the backup is damaged" if not result.cluster_id else state
     elif dry_run:
         state = "would be restored into, nothing is done"
+    elif result.has_failed_settings:
+        state = "the data is restored, but PD did not accept all settings"
     else:
         state = f"restored in {format_duration(result.seconds)}"
     page.line(f"{page.bold(where)}: {state}")

@@ -47,6 +47,17 @@ def ask_pd(
     With `content`, a JSON document, it is a POST of that. With `tls`, an address without a scheme
     is one of HTTPS. Raises UsageError, which says what each server answered.
     """
+    return _ask_in_turn(urls, path, lambda answer: read(_parse(answer)), tls, content)
+
+
+def post_to_pd(urls: str, path: str, content: bytes, tls: Tls | None = None) -> None:
+    """POST a JSON document and ignore the answer, which need not be JSON; raises as `ask_pd`."""
+    _ask_in_turn(urls, path, lambda answer: None, tls, content)
+
+
+def _ask_in_turn(
+    urls: str, path: str, read: Callable[[bytes], _Answer], tls: Tls | None, content: bytes | None
+) -> _Answer:
     endpoints = [url.strip().rstrip("/") for url in urls.split(",") if url.strip()]
     if not endpoints:
         raise UsageError(f"--pd {urls!a} names no PD; check --pd: a URL like http://10.0.0.1:2379")
@@ -84,7 +95,7 @@ class _Question(Struct, frozen=True):
         return dict(session.merge_environment_settings(self.url, {}, True, ca, cert))
 
 
-def _within(seconds: float, question: _Question) -> object:
+def _within(seconds: float, question: _Question) -> bytes:
     """A server's answer; ValueError says why there is none."""
     outcome: list[bytes | ValueError] = []
 
@@ -103,6 +114,10 @@ def _within(seconds: float, question: _Question) -> object:
     answer = outcome[0]
     if isinstance(answer, ValueError):
         raise answer
+    return answer
+
+
+def _parse(answer: bytes) -> object:
     try:
         return loads(answer)
     except ValueError:

@@ -3,10 +3,13 @@
 1. plan      which backups, and which of their files, whole or in part
 2. check     the cluster's clock, its API version, that no TiDB there would find rows in other
              tables, and that it holds nothing of the keys
-3. split     regions begin at borders of the backup's files, and are spread over the stores
-4. load      backup by backup, oldest first, and of each `default` before `write`, so that no value
+3. settings  resource groups and placement rules are created in PD, so that Regions are placed
+             correctly from the start
+4. split     regions begin at borders of the backup's files, and are spread over the stores
+5. load      backup by backup, oldest first, and of each `default` before `write`, so that no value
              is missing to whoever reads meanwhile
-5. read back with `read_back`: what the cluster now shows against what the files say
+6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
+7. read back with `read_back`: what the cluster now shows against what the files say
 
 Whatever ends it, stores are left in their normal mode and PD's schedulers on.
 """
@@ -38,6 +41,7 @@ from bkctl.restore.loading import Loader
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
 from bkctl.restore.quiet import undisturbed
 from bkctl.restore.read_back import Difference, ReadBack, segments_of
+from bkctl.restore.settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.table_ids import TableIds
 from bkctl.restore.target_cluster import (
     Layout,
@@ -54,6 +58,7 @@ from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
+from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.splitting import scatter_regions, split_regions
 from bkctl.tikv.tikv import StoreClient
 
@@ -73,7 +78,8 @@ class ClusterRequest(Struct, frozen=True):
 
     `pd` is as `PdClient` takes it. With `resume` an unfinished run goes on. Regions get about
     `region_size` bytes each; one that refuses data is tried again for `deadline` seconds.
-    `rate_limit` is in bytes of files a second, however many stores they go to.
+    `rate_limit` is in bytes of files a second, however many stores they go to. With
+    `disable_ttl`, TiDB's tables are restored with TTL_ENABLE='OFF'.
     """
 
     what: RestoreRequest
@@ -86,6 +92,7 @@ class ClusterRequest(Struct, frozen=True):
     region_size: int = DEFAULT_REGION_SIZE
     deadline: float = TIMEOUT_SECONDS
     work_dir: Path | None = None
+    disable_ttl: bool = False
 
 
 def loader_for(
@@ -106,7 +113,7 @@ class ClusterResult(Struct, frozen=True):
 
     `regions` are those there are for the keys, `borders` where further ones are to begin;
     `taken_up` counts files that an earlier run had restored. `differences` are what was read back
-    and is not as the backup says.
+    and is not as the backup says. `settings` is None unless TiDB's meta keys are restored.
     """
 
     plan: RestorePlan
@@ -118,6 +125,12 @@ class ClusterResult(Struct, frozen=True):
     differences: tuple[Difference, ...] = ()
     pairs_read: int | None = None
     seconds: float = 0.0
+    settings: SettingsReport | None = None
+
+    @property
+    def has_failed_settings(self) -> bool:
+        """Whether PD did not accept a resource group or a placement rule."""
+        return self.settings is not None and bool(self.settings.select(Status.FAILED))
 
 
 def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
@@ -134,7 +147,8 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             run = _Run(request, plan, storage, pd, lambda message: None)
             with Journal(pd.cluster_id, plan) as journal:
                 run.check(journal)
-                return run.result(journal, begun)
+                settings = run.restore_settings(dry_run=True)
+                return replace(run.result(journal, begun), settings=settings)
 
 
 def restore_into_cluster(
@@ -142,9 +156,9 @@ def restore_into_cluster(
 ) -> ClusterResult:
     """Restore into the cluster of `request.pd`, which shows all of it when this returns.
 
-    Damage and differences are in the result. Raises UsageError before anything is changed,
-    ClusterError where the cluster does not take what it is given: what is done until then stays,
-    and `resume` goes on from there. `warn` is told of what only costs time.
+    Damage, differences and settings that PD did not accept are in the result. Raises UsageError
+    before anything is changed, and ClusterError if the cluster does not accept the data: what was
+    restored stays, and `resume` continues from there. `warn` receives problems that only cost time.
     """
     begun = time.monotonic()
     # Processes are forked before there is a channel, or a thread.
@@ -163,6 +177,7 @@ def restore_into_cluster(
         if not request.resume:
             journal.begin()
         try:
+            settings = run.restore_settings(dry_run=False)
             with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.undisturbed():
                 run.make_regions()
                 findings = run.load(folder, inspection, journal, advance)
@@ -173,12 +188,16 @@ def restore_into_cluster(
         if findings:
             return result
         run.check_again()
+        run.disable_ttl()
+        result = replace(result, settings=settings)
         if request.read_back:
             result = run.read_back(result)
             if result.differences:
                 return result
         with interrupts.settling():
-            journal.finish()
+            # The journal is kept after a failure, so that `resume` can try the settings again.
+            if not result.has_failed_settings:
+                journal.finish()
         return replace(result, seconds=round(time.monotonic() - begun, 3))
 
 
@@ -206,12 +225,29 @@ class _Run:
             for key in borders_of(plan, request.region_size)
             if self._stores.region_key(key) not in self._regions
         ]
+        self._settings: SettingsRestore | None = None
+        if self._table_ids.has_counter:
+            chain = open_chain(storage, plan.chain[-1].name, cipher=request.what.cipher)
+            self._settings = SettingsRestore(
+                read_settings(chain, self._windows),
+                pd,
+                PdConfig(request.pd, request.tls),
+                disables_ttl=request.disable_ttl,
+            )
 
     def check(self, journal: Journal) -> None:
         """Raise UsageError unless the plan's data may go into the cluster."""
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
         self._table_ids.check(self._pd, self._layout)
+        if self._settings is not None:
+            self._settings.check()
+        elif self._request.disable_ttl and self._table_ids.has_ids:
+            raise UsageError(
+                "cannot disable TTL: this restore does not include TiDB's schemas. Pass "
+                "--disable-ttl when you restore the schemas (--start-key 6D --end-key 6E, with "
+                "--into-nonempty if they are already restored), and omit it here."
+            )
         if self._request.resume:
             if not journal.is_begun:
                 raise UsageError(
@@ -234,6 +270,15 @@ class _Run:
     def check_again(self) -> None:
         """Raise ClusterError if the cluster became another one while it was written to."""
         self._table_ids.check_again(self._pd, self._layout)
+
+    def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
+        """Restore TiDB's settings to PD and report on them; None without TiDB's meta keys."""
+        return self._settings.restore_to_pd(dry_run=dry_run) if self._settings else None
+
+    def disable_ttl(self) -> None:
+        """Turn TTL off in the restored schemas, if the request asks for that."""
+        if self._settings is not None:
+            self._settings.disable_ttl(self._layout)
 
     def result(
         self, journal: Journal, begun: float, findings: tuple[Finding, ...] = ()

@@ -56,6 +56,7 @@ class Store(Struct, frozen=True):
     version: str
     is_up: bool
     is_tiflash: bool
+    labels: tuple[tuple[str, str], ...] = ()
 
 
 class PdClient:
@@ -346,4 +347,5 @@ def _read_store(store: metapb_pb2.Store) -> Store:
         store.version,
         store.state == metapb_pb2.Up,
         bool(engines & {"tiflash", "tiflash_compute"}),
+        tuple((label.key, label.value) for label in store.labels),
     )

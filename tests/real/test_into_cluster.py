@@ -32,6 +32,16 @@ def test_a_real_store_comes_back_as_tikv_counted_it(unpacked: Unpacked, tmp_path
     assert (count, size, f"{total:016x}") == expected
 
 
+def test_a_tidb_chain_is_verified_and_restored_to_pd(unpacked: Unpacked, tmp_path: Path) -> None:
+    first, second = truth("tidb85")["checkpoints"]
+    _backup(unpacked("tidb85")[0], tmp_path, "--end-ts", first)
+    _backup(unpacked("tidb85")[0], tmp_path, "--end-ts", second, "--incremental")
+    with Cluster(tmp_path, stores=1) as cluster:
+        _restored(cluster, tmp_path)
+    assert len(cluster.placement.resource_groups) == 1
+    assert sum(name.startswith("TiDB_DDL_") for name in cluster.placement.rule_groups) == 1
+
+
 @pytest.mark.parametrize(("name", "api_version"), [("raw-V1TTL", 1), ("raw-V2", 2)])
 def test_raw_pairs_come_back(
     name: str, api_version: int, unpacked: Unpacked, tmp_path: Path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 import grpc
 
@@ -11,7 +12,7 @@ from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.proto.pdpb_pb2_grpc import PDServicer
 from tests.standin.faults import Fault
 from tests.standin.regions import Region, Regions
-from tests.standin.state import LOGICAL_BITS, State
+from tests.standin.state import LOGICAL_BITS, State, Store
 
 CLUSTER_ID = 7017629392171242369
 SCHEDULERS = (
@@ -20,7 +21,6 @@ SCHEDULERS = (
     "balance-region-scheduler",
 )
 _MAX_SCAN = 128 * 1024
-_TIFLASH = metapb_pb2.StoreLabel(key="engine", value="tiflash")
 
 
 @dataclass(slots=True)
@@ -29,7 +29,8 @@ class Placement:
 
     `schedulers` are those that run: none where PD has only just started. `paused` has seconds by
     scheduler, `changed` settings with an end. `members` are the addresses of all PDs; the one at
-    `leader` leads.
+    `leader` leads. `rules` are Region label rules, and `rule_groups` are placement rules. POST
+    requests to the paths in `failing_paths` get status 500.
     """
 
     version: str = "8.5.0"
@@ -54,6 +55,16 @@ class Placement:
     rules: dict[str, object] = field(default_factory=dict)
     scattered: list[int] = field(default_factory=list)
     scheme: str = "http"
+    store_labels: dict[int, dict[str, str]] = field(default_factory=dict)
+    placement_rules_enabled: bool = True
+    rule_groups: dict[str, Any] = field(default_factory=lambda: {"pd": {"group_id": "pd"}})
+    resource_groups: dict[str, Any] = field(default_factory=dict)
+    failing_paths: set[str] = field(default_factory=set)
+
+    def labels_of_store(self, store: Store) -> dict[str, str]:
+        """Return the labels that a store has registered."""
+        engine = {"engine": "tiflash"} if store.is_tiflash else {}
+        return engine | self.store_labels.get(store.id, {})
 
     @property
     def is_normal(self) -> bool:
@@ -108,7 +119,10 @@ class PlacementService(PDServicer):
                 address=store.address,
                 peer_address=store.peer_address,
                 version=self._placement.version,
-                labels=[_TIFLASH] if store.is_tiflash else (),
+                labels=[
+                    metapb_pb2.StoreLabel(key=key, value=value)
+                    for key, value in self._placement.labels_of_store(store).items()
+                ],
             )
             for store in self._state.stores.values()
         ]

@@ -13,6 +13,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from tests.standin.pd_config import Rejected, put_resource_group, put_rule_groups
 from tests.standin.placement import Placement
 from tests.standin.regions import Region
 from tests.standin.state import State
@@ -28,13 +29,16 @@ class WebServer:
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                status = 200
                 try:
                     answer = answer_http(state, placement, self.command, self.path, body)
                 except LookupError:
                     self.send_error(404)
                     return
-                content = json.dumps(answer).encode()
-                self.send_response(200)
+                except Rejected as rejected:
+                    status, answer = rejected.status, str(rejected)
+                content = answer if isinstance(answer, bytes) else json.dumps(answer).encode()
+                self.send_response(status)
                 self.send_header("Content-Length", str(len(content)))
                 self.end_headers()
                 self.wfile.write(content)
@@ -146,6 +150,12 @@ def answer_http(state: State, placement: Placement, method: str, url: str, body:
     with state.lock:
         if method == "GET":
             return _get(state, placement, path, query)
+        if path in placement.failing_paths:
+            raise Rejected(500, "etcdserver: request timed out")
+        if path == "/resource-manager/api/v1/config/group":
+            return put_resource_group(placement, json.loads(body))
+        if path == "config/placement-rule":
+            return put_rule_groups(state, placement, json.loads(body), "partial" in query)
         return _post(placement, method, path, query, json.loads(body or b"null"))
 
 
@@ -159,6 +169,8 @@ def _get(state: State, placement: Placement, path: str, query: dict[str, str]) -
         return {"schedule": schedule, "cluster-version": placement.version}
     if path == "config/schedule":
         return placement.settings | placement.changed
+    if path == "config/replicate":
+        return {"enable-placement-rules": str(placement.placement_rules_enabled).lower()}
     if path == "config/cluster-version":
         return placement.version
     if path == "config/region-label/rules":

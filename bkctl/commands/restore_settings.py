@@ -1,0 +1,104 @@
+"""`bkctl restore --pd`: reports the settings that take effect through PD, and TTL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from bkctl.restore.settings import Kind, Setting, SettingsReport, Status
+from bkctl.ui.output import Page
+
+_MAX_NAMES = 10
+_LABELS = {
+    Kind.RESOURCE_GROUP: "resource group",
+    Kind.PLACEMENT_POLICY: "placement policy",
+    Kind.TIFLASH_REPLICA: "TiFlash replica",
+    Kind.TABLE_ATTRIBUTES: "attributes",
+}
+_NOT_IN_BACKUPS = (
+    "Backups do not contain PD's configuration, rules created with pd-ctl, or policies set with "
+    "ALTER RANGE. If the source cluster had any, set them again."
+)
+
+
+def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
+    """Yield an error message for each setting that PD did not accept."""
+    for each in report.select(Status.FAILED):
+        remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
+        yield f"cannot restore the {_LABELS[each.kind]} {each.name} to PD: {each.reason}.{remedy}"
+
+
+def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
+    """Yield a warning for everything that the user has to act on, except failures."""
+    yield from report.problems
+    for kind, label in _LABELS.items():
+        if manual := report.select(Status.MANUAL, kind):
+            yield (
+                f"not in force until you run the SQL in this command's output: {label} "
+                f"{'' if kind is Kind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
+            )
+    if tables := report.select(Status.ENABLED):
+        remedy = (
+            "add --disable-ttl"
+            if dry_run
+            else "repeat this command before you start TiDB, with --disable-ttl --into-nonempty "
+            "--start-key 6D --end-key 6E and without --resume"
+        )
+        yield (
+            f"TTL jobs will delete expired rows of {_list_names(tables)} as soon as TiDB starts. "
+            f"To prevent that, {remedy}."
+        )
+
+
+def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object]:
+    """Return the report as it appears in --json."""
+    return {
+        "items": [
+            {
+                "kind": each.kind.value,
+                "name": each.name,
+                "status": each.status.value,
+                "reason": each.reason,
+                "sql": list(each.sql),
+            }
+            for each in report.settings
+        ],
+        "warnings": list(describe_warnings(report, dry_run=dry_run)),
+    }
+
+
+def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
+    """Print what bkctl restores to PD, followed by every statement that is left to run."""
+    done, verb = (Status.PLANNED, "would be restored") if dry_run else (Status.RESTORED, "restored")
+    for kind, label in (
+        (Kind.RESOURCE_GROUP, "resource groups"),
+        (Kind.PLACEMENT_POLICY, "placement policies"),
+    ):
+        if restored := report.select(done, kind):
+            page.line(f"  PD      {label} {verb}: {_list_names(restored)}")
+    disabled = report.select(Status.DISABLED)
+    if disabled:
+        page.line(f"  TTL     {'would be ' if dry_run else ''}disabled: {_list_names(disabled)}")
+    if enabled := report.select(Status.ENABLED):
+        page.line(f"  TTL     enabled, so TiDB will delete expired rows: {_list_names(enabled)}")
+    page.line("")
+    page.line(_NOT_IN_BACKUPS)
+    left = [*report.select(Status.MANUAL), *report.select(Status.FAILED)]
+    _print_sql(page, "After TiDB has started, run:", [each for each in left if each.sql])
+    _print_sql(page, "When TTL jobs may delete expired rows again, run:", disabled)
+
+
+def _print_sql(page: Page, heading: str, settings: Sequence[Setting]) -> None:
+    if settings:
+        page.line("")
+        page.line(heading)
+    for each in settings:
+        if each.reason:
+            page.line(f"  -- {each.name}: {each.reason}")
+        for statement in each.sql:
+            page.line(f"  {statement}")
+
+
+def _list_names(settings: Sequence[Setting]) -> str:
+    names = ", ".join(each.name for each in settings[:_MAX_NAMES])
+    more = len(settings) - _MAX_NAMES
+    return f"{names} and {more:,} more (see --json)" if more > 0 else names

@@ -1,0 +1,231 @@
+"""Restores the TiDB settings that take effect through PD, and lists those that need SQL.
+
+    resource groups      created through PD's API
+    placement policies   rules created through PD's API; SQL if the cluster cannot accept them yet
+    TiFlash replicas     SQL
+    table attributes     SQL
+    TTL                  left on, with a warning, or turned off before TiDB starts
+
+All of this applies only to a restore that includes TiDB's meta keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import Enum
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import ClusterError, UsageError
+from bkctl.process import interrupts
+from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.reading import ChainReader
+from bkctl.restore.target_cluster import Layout, Reader
+from bkctl.tidb.cluster_settings import (
+    ClusterSettings,
+    PolicyUse,
+    TtlTable,
+    disable_ttl,
+    read_cluster_settings,
+)
+from bkctl.tidb.placement_policies import (
+    PlacementPolicy,
+    Rule,
+    UnsupportedPolicyError,
+    build_rule_group,
+    derive_rules,
+)
+from bkctl.tidb.resource_groups import ResourceGroup
+from bkctl.tikv.pd import PdClient
+from bkctl.tikv.pd_config import PdConfig
+from bkctl.tikv.transaction import Transaction
+
+_RULE_GROUPS_PER_REQUEST = 64
+
+
+class Kind(str, Enum):
+    """The kinds of settings, by their names in JSON output."""
+
+    RESOURCE_GROUP = "resource_group"
+    PLACEMENT_POLICY = "placement_policy"
+    TIFLASH_REPLICA = "tiflash_replica"
+    TABLE_ATTRIBUTES = "table_attributes"
+    TTL = "ttl"
+
+
+class Status(str, Enum):
+    """The state of a setting. Only TTL is `enabled` or `disabled`."""
+
+    PLANNED = "planned"
+    RESTORED = "restored"
+    MANUAL = "manual"
+    FAILED = "failed"
+    ENABLED = "enabled"
+    DISABLED = "disabled"
+
+
+class Setting(Struct, frozen=True):
+    """One setting of the backup.
+
+    `sql` puts the setting into force if bkctl has not, and `reason` says why bkctl has not.
+    """
+
+    kind: Kind
+    name: str
+    status: Status
+    reason: str = ""
+    sql: tuple[str, ...] = ()
+
+
+class SettingsReport(Struct, frozen=True):
+    """The settings of a backup, and messages about metadata that could not be interpreted."""
+
+    settings: tuple[Setting, ...]
+    problems: tuple[str, ...]
+
+    def select(self, status: Status, kind: Kind | None = None) -> list[Setting]:
+        """Return the settings with this status, of one kind or of all."""
+        return [
+            each for each in self.settings if each.status is status and kind in (None, each.kind)
+        ]
+
+
+def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSettings:
+    """Read the settings from the part of a backup chain that is restored."""
+    restored = KeySet.of(windows)
+
+    def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for keys in restored.within(KeyRange(start, end)).ranges:
+            yield from chain.pairs(keys.start_key, keys.end_key)
+
+    return read_cluster_settings(records)
+
+
+class SettingsRestore:
+    """Restores the settings of one backup into one cluster."""
+
+    def __init__(
+        self, found: ClusterSettings, pd: PdClient, config: PdConfig, *, disables_ttl: bool
+    ) -> None:
+        self._found, self._pd, self._config = found, pd, config
+        self._disables_ttl = disables_ttl
+
+    def restore_to_pd(self, *, dry_run: bool) -> SettingsReport:
+        """Create resource groups and placement rules, and report on all settings.
+
+        A request that PD rejects is reported as failed and does not stop the others. TTL is
+        reported as it will be when the restore is complete.
+        """
+        found = self._found
+        problems = [*found.problems, *found.unreadable_tables]
+        settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
+        for policy_id, uses in found.policy_uses.items():
+            if policy_id in found.policies:
+                settings.append(self._restore_policy(found.policies[policy_id], uses, dry_run))
+            else:
+                problems += [
+                    f"the placement policy of {use.name} (ID {policy_id}) was not found, so its "
+                    "rules are not restored to PD"
+                    for use in uses
+                ]
+        for kind, listed in (
+            (Kind.TIFLASH_REPLICA, found.tiflash_replicas),
+            (Kind.TABLE_ATTRIBUTES, found.attributes),
+        ):
+            settings += [Setting(kind, each.name, Status.MANUAL, sql=each.sql) for each in listed]
+        settings += [
+            Setting(Kind.TTL, table.name, Status.DISABLED, sql=(table.enable_statement,))
+            if self._disables_ttl
+            else Setting(Kind.TTL, table.name, Status.ENABLED)
+            for table in found.ttl_tables
+        ]
+        return SettingsReport(tuple(settings), tuple(problems))
+
+    def check(self) -> None:
+        """Raise UsageError if TTL is to be disabled but some TTL tables may be unknown."""
+        if self._disables_ttl and self._found.unreadable_tables:
+            raise UsageError(
+                f"cannot disable TTL on every table: {self._found.unreadable_tables[0]}. Check "
+                "the backup with bkctl verify, or restore without --disable-ttl."
+            )
+
+    def disable_ttl(self, layout: Layout) -> None:
+        """Turn TTL off in the restored schemas, if that was requested; raises ClusterError.
+
+        TiDB has not started yet and loads all schemas when it does, so no DDL job is needed.
+        """
+        for table in self._found.ttl_tables if self._disables_ttl else ():
+            try:
+                self._disable_ttl(table, layout)
+            except ClusterError as e:
+                raise ClusterError(
+                    f"cannot disable TTL on {table.name}: {e}. Do not start TiDB yet; repeat the "
+                    "command with --resume."
+                ) from None
+
+    def _disable_ttl(self, table: TtlTable, layout: Layout) -> None:
+        key, start_ts = table.meta_key, self._pd.tso()
+        stored = dict(Reader(layout, self._pd, start_ts).pairs(key, key + b"\0")).get(key)
+        if stored is None:
+            raise ClusterError("its schema is not in the cluster")
+        transaction = Transaction(
+            layout.connect(self._pd), start_ts, [(key, disable_ttl(stored))], 1
+        )
+        try:
+            transaction.prewrite()
+            with interrupts.handled_by(lambda signum, frame: None):
+                transaction.commit()
+        finally:
+            transaction.roll_back()  # This does nothing after a commit.
+
+    def _restore_group(self, group: ResourceGroup, dry_run: bool) -> Setting:
+        setting = Setting(Kind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
+        if dry_run:
+            return setting
+        try:
+            self._config.put_resource_group(group.to_pd_document())
+        except UsageError as e:
+            return replace(setting, status=Status.FAILED, reason=str(e))
+        return replace(setting, status=Status.RESTORED)
+
+    def _restore_policy(
+        self, policy: PlacementPolicy, uses: Sequence[PolicyUse], dry_run: bool
+    ) -> Setting:
+        def by_sql(status: Status, reason: str) -> Setting:
+            sql = (policy.alter_statement(),)
+            return Setting(Kind.PLACEMENT_POLICY, policy.name.text, status, reason, sql)
+
+        try:
+            rules = derive_rules(policy)
+            if obstacle := self._find_obstacle(rules):
+                return by_sql(Status.MANUAL, obstacle)
+            for first in () if dry_run else range(0, len(uses), _RULE_GROUPS_PER_REQUEST):
+                self._config.put_rule_groups(
+                    [
+                        build_rule_group(rules, use.physical_ids, is_partition=use.is_partition)
+                        for use in uses[first : first + _RULE_GROUPS_PER_REQUEST]
+                    ]
+                )
+        except UnsupportedPolicyError as e:
+            return by_sql(Status.MANUAL, str(e))
+        except UsageError as e:
+            return by_sql(Status.FAILED, str(e))
+        status = Status.PLANNED if dry_run else Status.RESTORED
+        return Setting(Kind.PLACEMENT_POLICY, policy.name.text, status)
+
+    def _find_obstacle(self, rules: Sequence[Rule]) -> str:
+        """Return why PD would reject these rules and what to do about it, or an empty string."""
+        if not self._config.has_placement_rules_enabled():
+            return (
+                "placement rules are disabled in PD; first run pd-ctl config placement-rules enable"
+            )
+        labels = [dict(store.labels) for store in self._pd.stores()]
+        for rule in rules:
+            if not any(map(rule.matches, labels)):
+                constraints = ", ".join(map(str, rule.constraints))
+                return (
+                    f"no store matches the constraints [{constraints}]; first label the stores "
+                    "with pd-ctl store label, or change the constraints in the statement"
+                )
+        return ""
