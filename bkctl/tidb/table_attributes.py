@@ -21,8 +21,8 @@ from bkctl.tidb.schemas import Records
 from bkctl.tidb.table_head import TableHead
 
 _SET_ON_TABLE, _SET_ON_PARTITION, _EXCHANGE_PARTITION = 49, 50, 42
-_RENUMBERING = frozenset({11, 23, 71, 72})
-"""TRUNCATE TABLE, TRUNCATE PARTITION, PARTITION BY and REMOVE PARTITIONING."""
+_TRUNCATIONS = frozenset({11, 23})
+"""Of a table and of a partition. After other jobs that assign new IDs, TiDB shows no attributes."""
 _SUCCEEDED = frozenset({4, 6})
 
 _JOB_TYPE = re.compile(rb'"type":(\d+)')
@@ -64,7 +64,7 @@ def read_attributes(records: Records, report: Callable[[str], None]) -> dict[int
         # A job's own type precedes any other. Most jobs are skipped without being parsed.
         match = _JOB_TYPE.search(value)
         kind = int(match[1]) if match else 0
-        changes_ids = bool(found) and (kind in _RENUMBERING or kind == _EXCHANGE_PARTITION)
+        changes_ids = bool(found) and (kind in _TRUNCATIONS or kind == _EXCHANGE_PARTITION)
         if kind not in (_SET_ON_TABLE, _SET_ON_PARTITION) and not changes_ids:
             continue
         try:

@@ -59,6 +59,13 @@ def test_attributes_follow_exchanges_and_truncations() -> None:
     ) == ({40: "from=p", 42: "from=t", 50: "from=p1"}, [])
 
 
+def test_attributes_do_not_follow_a_table_that_is_repartitioned() -> None:
+    found, _ = replay(
+        job(49, PLAIN, "ALTER TABLE t ATTRIBUTES 'a=b'"), job(71, PARTITIONED, table_id=10)
+    )
+    assert PARTITIONED["id"] not in found
+
+
 def test_jobs_that_cannot_be_interpreted_are_reported() -> None:
     found, problems = replay(job(49, PLAIN, "skip"), b'{"id":2,"type":50,')
     assert not found
