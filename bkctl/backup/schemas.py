@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import xor
 from typing import TYPE_CHECKING
 
@@ -31,6 +31,8 @@ from bkctl.repository.archive.tables import (
 )
 from bkctl.store.ident import API_V1
 from bkctl.tidb.collations import read_new_collations
+from bkctl.tidb.counters import for_br_restore
+from bkctl.tidb.create_table import quoted
 from bkctl.tidb.keys import META, META_END, part_of, table_of, table_prefix
 from bkctl.tidb.schemas import SchemaReader, TableInfo, to_json
 from bkctl.tidb.table_filter import TableFilter
@@ -73,17 +75,20 @@ def with_schemas(
     and none can be read. `wanted` is what the backup is limited to.
     """
     covered = tuple(covered)
+    table_notes: list[str] = []
     try:
         if not covers_schemas(covered):
             raise CorruptionError("some are not here")
-        described, missing = describe_tables(backup_dir, meta, in_full(covered), cipher, wanted)
+        described, missing = describe_tables(
+            backup_dir, meta, in_full(covered), cipher, wanted, notify=table_notes.append
+        )
     except CorruptionError as e:
         if required:
             raise
         return meta, (f"TiDB's schemas cannot be read: {e}; br takes this as transactional data",)
     if required and described.tables is None:
         raise CorruptionError("no schemas of TiDB are in the backup; leave --schemas out")
-    return described, _notes(described, missing, wanted)
+    return described, (*_notes(described, missing, wanted), *table_notes)
 
 
 def _notes(meta: BackupMeta, missing: Sequence[str], wanted: TableFilter | None) -> tuple[str, ...]:
@@ -110,11 +115,12 @@ def describe_tables(
     wanted: TableFilter | None = None,
     *,
     limit: int = MAX_INLINE_BYTES,
+    notify: Callable[[str], None] = lambda note: None,
 ) -> tuple[BackupMeta, list[str]]:
     """Describe a backup's tables for br; gives the names of those that are left out.
 
     More than `limit` bytes of a kind go into objects beside backupmeta. If it fails, or there is
-    nothing to tell of, none are left.
+    nothing to tell of, none are left. `notify` receives the steps that `br restore` leaves undone.
     """
     snapshot = Snapshot(backup_dir, meta.files, cipher)
 
@@ -137,6 +143,8 @@ def describe_tables(
         raise
     if tables is None:
         return meta, describing.missing
+    for statement in describing.statements:
+        notify(f"br restore cannot set a counter this high; after br restore, run: {statement}")
     return structs.replace(meta, tables=tables, is_txn_kv=False), describing.missing
 
 
@@ -153,6 +161,7 @@ class _Describing:
     ) -> None:
         self._schemas, self._covered, self._wanted = schemas, covered, wanted
         self.missing: list[str] = []
+        self.statements: list[str] = []
         self._meta_writer = meta_writer
         self._files = meta.files
         self._of_table: defaultdict[int | None, list[BackupFile]] = defaultdict(list)
@@ -203,10 +212,14 @@ class _Describing:
                     self.missing.append(f"{database.name}.{table.name}")
                     continue
                 files = self._files_of(table)
+                document, option = for_br_restore(self._schemas.as_br_has_it(table))
+                if option:
+                    name = quoted(database.name, table.name)
+                    self.statements.append(f"ALTER TABLE {name} {option}")
                 yield (
                     backup_pb2.Schema(
                         db=about,
-                        table=to_json(self._schemas.as_br_has_it(table)),
+                        table=to_json(document),
                         crc64xor=functools.reduce(xor, (file.crc64xor for file in files), 0),
                         total_kvs=sum(file.total_kvs for file in files),
                         total_bytes=sum(file.total_bytes for file in files),

@@ -58,8 +58,8 @@ Exit codes: 0 exported; 1 failed; 2 bad option, unreadable input, or --to is not
 free: nothing was started; 3 some ranges failed, what is finished is kept for
 --resume; 4 the same, all of them on locked keys; 5 the backup is damaged;
 6 another run writes there; 7 of some regions fewer than a majority of voters
-were available (--allow-minority); 8 rows were left out (--skip-damaged);
-129/130/143 interrupted.
+were available (--allow-minority); 8 rows were left out (--skip-damaged), or
+tables that bkctl cannot export; 129/130/143 interrupted.
 """
 _OF_BACKUPS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
 _OF_STORES = frozenset(
@@ -293,7 +293,7 @@ def exit_code(report: ExportReport) -> int:
         return _LOCKED
     if kinds:
         return _DAMAGED if CorruptionError.kind in kinds and report.backups else _FAILED
-    if report.damaged:
+    if report.damaged or report.left_out:
         return _PARTIAL
     return _MINORITY if report.minority else 0
 
@@ -308,7 +308,10 @@ def tell(report: ExportReport, *, as_json: bool) -> None:
         document,
         files=sum(table.files for table in report.tables),
         size=report.size,
-        errors=(Failure(failure.kind, failure.message) for failure in report.failures),
+        errors=(
+            *(Failure(failure.kind, failure.message) for failure in report.failures),
+            *(Failure("other", str(table)) for table in report.left_out),
+        ),
     )
     if as_json:
         print_json(document)
@@ -321,6 +324,8 @@ def _warn(report: ExportReport) -> None:
         log.warning("note", note)
     if len(report.notes) > _MAX_SHOWN:
         log.warning("note", f"and {len(report.notes) - _MAX_SHOWN:,} more notes (see --json)")
+    for table in report.left_out:
+        log.error("table_left_out", str(table))
     if report.minority:
         count = len(report.minority)
         log.warning(
@@ -336,5 +341,5 @@ def _warn(report: ExportReport) -> None:
         log.error("range_failed", f"and {len(reasons) - _MAX_SHOWN:,} more (see --json)")
     if not report.backups and any(kind == CorruptionError.kind for kind, _ in reasons):
         log.info("notice", _SALVAGE_HINT)
-    if report.is_whole and not report.rows:
+    if report.is_whole and not report.rows and not report.left_out:
         log.warning("empty", _EMPTY)

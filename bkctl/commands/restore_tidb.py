@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 PASSWORD = "BKCTL_TIDB_PASSWORD"
 _MAX_PASSWORD_BYTES = 4096
 _MAX_SHOWN = 50
+_DIFFERENT, _PARTIAL = 5, 8
 
 # As with --pd: no variable or file is to choose the cluster that is written to.
 TiDb = Annotated[
@@ -114,15 +115,19 @@ def into_tidb(
         interrupts.settle()
     document = _document(request, result, dry_run=dry_run)
     tell_restore(document, result.plan, result.findings)
+    for each in result.left_out:
+        log.error("table_left_out", f"table {each.old_name}: is not restored: {each.left_out}")
     if as_json:
         print_json(document)
     else:
         _print(Page.of_stdout(), request, result, dry_run=dry_run)
-    return 5 if result.findings or result.is_different else 0
+    if result.findings or result.is_different:
+        return _DIFFERENT
+    return _PARTIAL if result.left_out else 0
 
 
 def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
-    status = "planned" if dry_run else "ok"
+    status = "planned" if dry_run else "partial" if result.left_out else "ok"
     status = "different" if result.is_different else "damaged" if result.findings else status
     return {
         "pd": request.pd,
@@ -140,6 +145,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
                 "notes": list(each.notes),
                 "problem": each.problem,
                 "stands_as": each.temporary,
+                "left_out": each.left_out,
             }
             for each in result.tables
         ],
@@ -152,24 +158,33 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
 
 
 def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> None:
+    restored = [each for each in result.tables if not each.problem and not each.left_out]
     where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
-    tables = format_count(len(result.tables), "table")
+    tables = format_count(len(restored), "table")
     if result.findings:
         state = "nothing is restored, as the backup is damaged"
     elif dry_run:
         state = f"{tables} would be restored, nothing is done"
-    elif result.is_different:
-        state = "not all is as in the backup; nothing has its name yet"
     else:
         state = f"{tables} restored in {format_duration(result.seconds)}"
+    if failed := sum(bool(each.problem) for each in result.tables):
+        state += f"; {format_count(failed, 'table')} failed the checks"
+    if result.left_out:
+        state += f"; {format_count(len(result.left_out), 'table')} left out"
     page.line(f"{page.bold(where)}: {state}")
     page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
     if end_ts := result.plan.end_ts:
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
-    for each in result.tables[:_MAX_SHOWN]:
+    # Tables that need attention are always listed, however many others there are.
+    shown = [
+        each
+        for number, each in enumerate(result.tables)
+        if number < _MAX_SHOWN or each.problem or each.left_out or each.notes
+    ]
+    for each in shown:
         _print_table(page, each)
-    if len(result.tables) > _MAX_SHOWN:
-        page.line(f"  and {len(result.tables) - _MAX_SHOWN:,} more (see --json)")
+    if len(result.tables) > len(shown):
+        page.line(f"  and {len(result.tables) - len(shown):,} more (see --json)")
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
 
@@ -183,6 +198,8 @@ def _print_table(page: Page, each: RestoredTable) -> None:
     if each.size is not None:
         parts.append(format_size(each.size))
     page.line(f"  table   {', '.join(parts)}")
+    if each.left_out:
+        page.line(f"          left out: {each.left_out}")
     if each.problem:
         page.line(f"          {each.problem}; it stands as {each.temporary}")
     for note in each.notes:

@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
 from bkctl.repository.reading import Answer, ChainReader
 from bkctl.tidb.keys import MAX_TABLE_ID, RECORD_SIZE, row_of, table_of
-from bkctl.tidb.model import read_model
 
 if TYPE_CHECKING:
     from bkctl.tidb.model import Table
@@ -84,10 +83,17 @@ class RowReader:
         return self._tables[table_id]
 
     def _find(self, table_id: int) -> _Known:
+        from bkctl.tidb.stored_default import with_read_time
+        from bkctl.tidb.support import UnsupportedTableError, read_known_model
+
         table = self._reader.table(table_id)
         if table is not None:
+            try:
+                model = read_known_model(table.document)
+            except UnsupportedTableError as e:
+                return _Known(why_not=f"table {table.full_name}: {e}")
             name = table.physical_names[table_id]
-            return _Known(name, read_model(table.document, table.full_name))
+            return _Known(name, with_read_time(model, self._reader.end_ts))
         if self._reader.found_tables.is_cut:
             return _Known(why_not="its table is not found among so many; write the key by its name")
         has_tables = bool(self._reader.found_tables.names.tables)
@@ -135,7 +141,7 @@ def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterato
         else:
             for answer in group:
                 yield from _entries(name, model, [answer])
-    except CorruptionError as e:
+    except (CorruptionError, UsageError) as e:
         yield from (Entry(answer, name, why_not=str(e)) for answer in group)
     else:
         yield from (Entry(answer, name, row) for answer, row in zip(group, rows, strict=True))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from bkctl.errors import UsageError
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.table_keys import tables_at_end
-from bkctl.tidb.model import Column, ForeignKey, PartitionDefinition, Table, read_model
+from bkctl.tidb.model import PUBLIC, Column, ForeignKey, Name, PartitionDefinition, Table
 from bkctl.tidb.renames import Renames, TableName, with_new_names
-from bkctl.tidb.schemas import Document, SchemaReader
+from bkctl.tidb.schemas import Document, SchemaReader, TableInfo
+from bkctl.tidb.stored_default import describe_read_time, with_read_time
+from bkctl.tidb.support import UnsupportedTableError, describe_unset_options, read_supported_model
 from bkctl.tidb.table_filter import TableFilter
 
 ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
@@ -23,15 +25,16 @@ class ChosenTable(Struct, frozen=True):
     """A table, view or sequence: as the backup has it, and as it is to be created.
 
     `notes` say what of it is left out. `database_info` is the DBInfo of the backup's database.
+    If `refusal` is set, the table cannot be restored for that reason, and `table` is empty.
     """
 
     old_name: TableName
     new_name: TableName
-    document: Document
     database_info: Document
     table: Table
     foreign_keys: tuple[ForeignKey, ...] = ()
     notes: tuple[str, ...] = ()
+    refusal: str = ""
 
     @property
     def shown(self) -> str:
@@ -45,7 +48,7 @@ class ChosenTable(Struct, frozen=True):
 
 
 def choose_tables(
-    schemas: SchemaReader, newest: BackupDir, wanted: TableFilter, renames: Renames
+    schemas: SchemaReader, newest: BackupDir, wanted: TableFilter, renames: Renames, end_ts: int
 ) -> tuple[ChosenTable, ...]:
     """The tables that are wanted, by their names at the backup's end.
 
@@ -53,11 +56,12 @@ def choose_tables(
     nothing; CorruptionError.
     """
     schemas.read_counters()
-    found = [
-        table
-        for table in tables_at_end(schemas, newest)
-        if wanted.takes(table.database.name, table.name)
-    ]
+    read_document: Callable[[TableInfo], Document]
+    if schemas.databases:
+        tables, read_document = schemas.all_tables(keep_unreadable=True), schemas.as_br_has_it
+    else:  # Archives of br have the counters in their schemas.
+        tables, read_document = tables_at_end(schemas, newest), lambda table: table.document
+    found = [table for table in tables if table.matches(wanted)]
     if not found:
         raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
     names = [(table.database.name, table.name) for table in found]
@@ -73,21 +77,17 @@ def choose_tables(
     moved = {(name[0].lower(), name[1].lower()): renames.of(*name) for name in names}
     chosen = []
     for table, old_name in zip(found, names, strict=True):
-        # Archives of br have the counters in their schemas.
-        document = schemas.as_br_has_it(table) if schemas.databases else table.document
-        model = read_model(document, ".".join(old_name))
-        kept, notes = _what_can_come(_with_new_names(model, moved))
-        chosen.append(
-            ChosenTable(
-                old_name,
-                renames.of(*old_name),
-                table.document,
-                table.database.document,
-                kept,
-                tuple(model.fk_info or ()),
-                tuple(notes),
-            )
-        )
+        about = old_name, renames.of(*old_name), table.database.document
+        try:
+            model = read_supported_model(table, read_document)
+        except UnsupportedTableError as e:
+            chosen.append(ChosenTable(*about, Table(table.id, Name(table.name)), refusal=str(e)))
+            continue
+        if table.document.get("state") != PUBLIC:  # It was being created or dropped.
+            continue
+        kept, notes = _what_can_come(with_read_time(_with_new_names(model, moved), end_ts))
+        notes += [*describe_read_time(model, end_ts), *describe_unset_options(table.document)]
+        chosen.append(ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes)))
     return tuple(chosen)
 
 
@@ -119,9 +119,8 @@ def _what_can_come(table: Table) -> tuple[Table, list[str]]:
         fk_info=None,
         # Rows whose time is over by now would be removed at once.
         ttl=replace(table.ttl, enable=False) if table.ttl else None,
-        index_info=[each for each in table.index_info or () if not each.is_columnar],
     )
-    return kept, notes
+    return kept.without_columnar_indexes(), notes
 
 
 def _without_policy(definition: PartitionDefinition) -> PartitionDefinition:

@@ -6,13 +6,14 @@
 4. load      rows and indexes get the new ids, and come as records of now
 5. finish    TiDB compares rows with indexes and counts them; then the tables get their names
 
+A table that cannot be restored is left out by name, and does not stop the others.
 Processes read and write slices of about a region; what they have written is loaded meanwhile.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import count, pairwise
 from pathlib import Path
@@ -23,30 +24,33 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.file import WRITE, Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.archive.coverage import KeyRange
 from bkctl.repository.reading import ChainReader, open_chain
 from bkctl.restore.chosen_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.cluster import ClusterRequest, loader_for
 from bkctl.restore.movers import Movers
 from bkctl.restore.new_tables import NewTables
+from bkctl.restore.next_ids import find_low_counters, raise_counters, with_ids_in_use
 from bkctl.restore.plan import RestorePlan, make_restore_plan
 from bkctl.restore.quiet import undisturbed
 from bkctl.restore.slices import Slice, SliceMade
+from bkctl.restore.table_sizes import KnownSizes, TableSize
 from bkctl.restore.target_cluster import Layout, Reader, borders_of, check_layout
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.ident import API_V1, API_V2
 from bkctl.tidb.collations import new_collations
-from bkctl.tidb.keys import TablePart, part_of, table_prefix
+from bkctl.tidb.create_table import quoted
+from bkctl.tidb.keys import table_prefix
 from bkctl.tidb.likeness import differences, losses
 from bkctl.tidb.model import Table, read_model
-from bkctl.tidb.moved_table import MovedPart, moved_parts
+from bkctl.tidb.moved_table import MovedPart, indexes_to_rebuild, moved_parts
 from bkctl.tidb.renames import Renames, TableName
-from bkctl.tidb.schemas import SchemaReader, TableInfo
+from bkctl.tidb.schemas import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.splitting import scatter_regions, split_regions
-from bkctl.tikv.sql import SqlClient, SqlServer
+from bkctl.tikv.sql import SqlClient, SqlServer, StatementRejectedError
 from bkctl.tikv.tikv import StoreClient
 
 _TEMPORARY = "bkctl-restore-"
@@ -67,7 +71,8 @@ class RestoredTable(Struct, frozen=True):
     """A table, by its names in the backup and in the cluster.
 
     `rows` and `size` (of keys and values, in bytes) are None where they are not known, or it has
-    none. `problem` is what TiDB found wrong; then it has the name `temporary`.
+    none. `problem` is what TiDB found wrong; then it has the name `temporary`. `left_out` is the
+    reason why it is not restored at all.
     """
 
     old_name: str
@@ -78,6 +83,7 @@ class RestoredTable(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     problem: str = ""
     temporary: str = ""
+    left_out: str = ""
 
 
 class TablesResult(Struct, frozen=True):
@@ -93,6 +99,11 @@ class TablesResult(Struct, frozen=True):
     def is_different(self) -> bool:
         """Whether a table did not come as the backup has it."""
         return any(each.problem for each in self.tables)
+
+    @property
+    def left_out(self) -> list[RestoredTable]:
+        """Return the tables that are not restored."""
+        return [each for each in self.tables if each.left_out]
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
@@ -156,27 +167,38 @@ class _Run:
         self._schemas = SchemaReader(self._reader.pairs)
         wanted = into.what.tables or TableFilter.parse(ALL_BUT_SYSTEM)
         newest, self._meta = self._reader.newest
-        self._chosen = choose_tables(self._schemas, newest, wanted, request.renames)
+        self._chosen = choose_tables(
+            self._schemas, newest, wanted, request.renames, self._reader.end_ts
+        )
         self._pd = stack.enter_context(PdClient(into.pd, into.tls))
         self._stores = StoreClient(self._pd)
         self._sql = stack.enter_context(SqlClient(request.sql))
         self._tables = NewTables(self._sql, self._chosen, self._pd.tso() >> 18)
-        self._sizes: dict[str, TableSize] = {}
-        self._names = {each.table.id: each.shown for each in self._chosen}
-        self._notes = {each.shown: list(each.notes) for each in self._chosen}
-        self._problems: dict[str, str] = {}
+        self._sizes: dict[TableName, TableSize] = {}
+        self._names = {each.table.id: each.new_name for each in self._chosen}
+        self._created: dict[TableName, Table] = {}
+        self._problems: dict[TableName, str] = {}
 
     def check(self) -> None:
         """Raise UsageError unless the tables may come."""
         check_layout(self._pd, _LAYOUT)
+        self._check_any_remains()
         self._check_covered()
         self._check_collations()
         self._tables.check_rights()
         self._tables.check_absent()
 
+    def _check_any_remains(self) -> None:
+        """Raise UsageError, which names every table, if all tables have been left out."""
+        if self._tables.left_out and not self._tables.remaining:
+            reasons = self._tables.left_out.items()
+            raise UsageError(
+                "; ".join(f"cannot restore table {'.'.join(name)}: {why}" for name, why in reasons)
+            )
+
     def _check_covered(self) -> None:
         """A backup may lack tables that another store leads; br's have all that they name."""
-        for each in self._chosen if self._schemas.databases else ():
+        for each in self._tables.remaining if self._schemas.databases else ():
             for table_id in _physical_ids(each.table) if each.has_rows else ():
                 keys = table_prefix(table_id), table_prefix(table_id + 1)
                 if self._reader.not_covered(*keys):
@@ -205,22 +227,17 @@ class _Run:
         known = KnownSizes(self._plan)
         for each in self._tables.with_rows:
             if (size := known.of(_physical_ids(each.table))) is not None:
-                self._sizes[each.shown] = size
+                self._sizes[each.new_name] = size
 
     def restore(self, movers: Movers) -> None:
-        """Create the tables, fill them, and give them their names if nothing is wrong."""
-        self._tables.create()
+        """Create the tables, load them, and rename those that pass TiDB's checks."""
         is_done = False
         try:
-            self._load(self._parts(), movers)
-            for each in self._tables.with_rows:
-                problem = self._tables.problem_with(each, self._sizes[each.shown].rows)
-                if problem:
-                    self._problems[each.shown] = problem
+            self._load(self._create(), movers)
+            self._complete_tables()
             interrupts.settle()
-            if not self._problems:
-                for each, note in self._tables.finish():
-                    self._notes[each.shown].append(note)
+            tables = self._tables.with_rows
+            self._tables.finish([each for each in tables if each.new_name not in self._problems])
             is_done = True
         finally:
             if not is_done or self._problems:
@@ -231,83 +248,86 @@ class _Run:
         if removal:
             self._warn(f"what was created is not whole, and stays; remove it with: {removal}")
 
-    def _parts(self) -> list[_Moving]:
-        """Where the keys of all tables go, in the order of their new ones.
+    def _create(self) -> list[_Moving]:
+        """Create the tables, and return where their keys go, in the order of the new keys.
 
-        What was created is removed where rows cannot come into it; then a UsageError says why.
+        If no table can be restored, remove what was created and raise UsageError.
         """
+        self._tables.create()
+        found: list[_Moving] = []
         try:
-            schemas = self._cluster_schemas()
-            there = self._tables_there(schemas)
-            found = [
-                part
-                for each in self._tables.with_rows
-                for part in self._parts_of(each, schemas, there)
-            ]
+            for each, created in self._read_created():
+                if reason := self._find_obstacle(each, created):
+                    self._tables.leave_out(each, reason)
+                elif each.has_rows:
+                    self._created[each.new_name] = created
+                    self._tables.notes[each.new_name] += [
+                        f"{what} did not come with it" for what in losses(each.table, created)
+                    ]
+                    parts = enumerate(moved_parts(each.table, created))
+                    found += [_Moving(each, created, number, part) for number, part in parts]
+            self._check_any_remains()
         except UsageError:
             self._tables.drop()
             raise
         return sorted(found, key=lambda moving: moving.part.new.prefix)
 
-    def _cluster_schemas(self) -> SchemaReader:
+    def _read_created(self) -> Iterator[tuple[ChosenTable, Table]]:
+        """Yield each created table and sequence with its metadata in the target cluster."""
         schemas = SchemaReader(Reader(_LAYOUT, self._pd, self._pd.tso()).pairs)
         schemas.read_counters()
-        return schemas
-
-    def _tables_there(self, schemas: SchemaReader) -> dict[TableName, TableInfo]:
-        """The tables of the databases that are restored to, as the cluster's store has them."""
         wanted = {each.new_name[0].lower() for each in self._chosen}
-        return {
+        there = {
             (database.name.lower(), table.name.lower()): table
             for database in schemas.databases
             if database.name.lower() in wanted
             for table in schemas.tables(database)
         }
+        for each in self._tables.remaining:
+            if each.table.view is not None:
+                continue
+            database, name = self._tables.temporary_name(each)
+            info = there.get((database.lower(), name.lower()))
+            if info is None:
+                raise UsageError(
+                    f"{self._request.sql} has created {database}.{name}, and the cluster of "
+                    f"{self._request.into.pd} has no such table: they are of two clusters"
+                )
+            yield each, read_model(schemas.as_br_has_it(info), each.shown)
 
-    def _parts_of(
-        self,
-        each: ChosenTable,
-        schemas: SchemaReader,
-        there: dict[TableName, TableInfo],
-    ) -> list[_Moving]:
-        database, name = self._tables.temporary_name(each)
-        info = there.get((database.lower(), name.lower()))
-        if info is None:
-            raise UsageError(
-                f"{self._request.sql} has created {database}.{name}, and the cluster of "
-                f"{self._request.into.pd} has no such table: they are of two clusters"
+    def _find_obstacle(self, each: ChosenTable, created: Table) -> str:
+        """Return why `created` cannot take the place of the backup's table, or an empty string."""
+        compare = differences if each.has_rows else find_low_counters
+        if problems := list(compare(each.table, created)):
+            return (
+                f"TiDB creates it differently ({'; '.join(problems)}); restore it into a TiDB with "
+                "the version and settings of the source cluster"
             )
-        table = read_model(schemas.as_br_has_it(info), each.shown)
-        if problems := list(differences(each.table, table)):
-            raise UsageError(
-                f"{each.shown} is created otherwise than it was ({'; '.join(problems)}), so its "
-                "rows cannot come; restore it into a TiDB of the version that it is from"
-            )
-        self._notes[each.shown] += [
-            f"{what} did not come with it"
-            for what in losses(each.table, table, each.document, info.document)
-        ]
-        self._check_counters(each, table)
-        try:
-            parts = moved_parts(each.table, table)
-        except UsageError as e:
-            raise UsageError(f"{each.shown}: {e}") from None
-        return [_Moving(each, table, number, part) for number, part in enumerate(parts)]
+        return ""
 
-    def _check_counters(self, each: ChosenTable, made: Table) -> None:
-        """What is inserted later must not get ids that rows of the backup have."""
-        wanted = each.table
-        if wanted.auto_inc_id_extra > max(made.auto_inc_id_extra, 1):
-            self._tables.raise_row_ids(each, wanted.auto_inc_id_extra)
-        if (wanted.auto_inc_id, wanted.auto_rand_id) > (made.auto_inc_id, made.auto_rand_id):
-            raise UsageError(
-                f"{each.shown}: the ids of new rows would begin at {made.auto_inc_id:,}, where "
-                f"the backup has rows up to {wanted.auto_inc_id - 1:,}"
-            )
+    def _complete_tables(self) -> None:
+        """Build the indexes that were not loaded, set the counters, and check every table."""
+        wanted: dict[TableName, Table] = {}
+        for each in self._tables.with_rows:
+            created, name = self._created[each.new_name], quoted(*self._tables.temporary_name(each))
+            try:
+                for index in indexes_to_rebuild(each.table, created):
+                    self._tables.rebuild_index(each, index)
+                problem = self._tables.problem_with(each, self._sizes[each.new_name].rows)
+                if not problem and not each.table.temp_table_type:
+                    wanted[each.new_name] = with_ids_in_use(self._sql, name, each.table)
+                    raise_counters(self._sql, name, wanted[each.new_name], created)
+            except StatementRejectedError as e:
+                problem = f"its indexes or ID counters cannot be completed: {e}"
+            if problem:
+                self._problems[each.new_name] = problem
+        for each, found in self._read_created():
+            if low := list(find_low_counters(wanted.get(each.new_name, found), found)):
+                self._problems.setdefault(each.new_name, "; ".join(low))
 
     def _load(self, parts: Sequence[_Moving], movers: Movers) -> None:
         into = self._request.into
-        self._sizes = {each.shown: TableSize(0, 0) for each in self._tables.with_rows}
+        self._sizes = {each.new_name: TableSize(0, 0) for each in self._tables.with_rows}
         if not parts:
             return
         window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
@@ -358,9 +378,10 @@ class _Run:
         """What there is to tell."""
         tables = []
         for each in self._chosen:
-            temporary = self._tables.temporary_name(each) if each.shown in self._problems else ()
+            problem = self._problems.get(each.new_name, "")
+            left_out = self._tables.left_out.get(each.new_name, "")
             kind = "view" if each.table.view else "sequence" if each.table.sequence else "table"
-            size = self._sizes.get(each.shown)
+            size = self._sizes.get(each.new_name)
             tables.append(
                 RestoredTable(
                     ".".join(each.old_name),
@@ -368,9 +389,10 @@ class _Run:
                     kind,
                     size.rows if size else None,
                     size.size if size else None,
-                    tuple(self._notes[each.shown]),
-                    self._problems.get(each.shown, ""),
-                    ".".join(temporary),
+                    () if left_out else tuple(self._tables.notes[each.new_name]),
+                    problem,
+                    ".".join(self._tables.temporary_name(each)) if problem else "",
+                    left_out,
                 )
             )
         seconds = round(time.monotonic() - begun, 3)
@@ -394,41 +416,3 @@ def _check_has_tables(reader: ChainReader) -> None:
     _, meta = reader.newest
     if meta.is_raw_kv or meta.api_version == API_V2:
         raise UsageError("the backup has no tables that --tidb knows: it is raw, or of API V2")
-
-
-class TableSize(Struct, frozen=True):
-    """Rows, and the bytes of all keys and values, those of indexes too."""
-
-    rows: int
-    size: int
-
-
-class KnownSizes:
-    """Sums up the files of a plan, table by table, where each is of one part of one table."""
-
-    def __init__(self, plan: RestorePlan) -> None:
-        self._parts: dict[int, list[tuple[TablePart, int, int]]] = {}
-        others: list[KeyRange] = []
-        for planned in plan.files:
-            file = planned.file
-            part = part_of(file.start_key)
-            if part is None or not file.end_key.startswith(part.prefix):
-                others.append(file.keys)
-            else:
-                found = (part, file.total_kvs, file.total_bytes)
-                self._parts.setdefault(part.table_id, []).append(found)
-        # What a later backup has of a table may be in place of an older one's.
-        self._is_known = len(plan.chain) == 1
-        self._others = KeySet.of(others)
-
-    def of(self, physical_ids: Iterable[int]) -> TableSize | None:
-        """The size of a table, by the ids of its keys; None where it is not known."""
-        rows = size = 0
-        for table_id in physical_ids:
-            keys = KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
-            if not self._is_known or self._others.within(keys):
-                return None
-            for part, kvs, nbytes in self._parts.get(table_id, ()):
-                rows += kvs if part.index_id is None else 0
-                size += nbytes
-        return TableSize(rows, size)

@@ -1,7 +1,9 @@
-"""Tables that TiDB creates for a restore: under temporary names until they are whole.
+"""Creates the tables of a restore in TiDB, under temporary names until they have been checked.
 
-orders_restoring_1a2b3c_0    while rows come
-orders                       all at once, when every table has been checked
+    orders_restoring_1a2b3c_0    while its rows are loaded
+    orders                       after the check; all tables are renamed in one statement
+
+A table that TiDB cannot create as it was is left out, and the other tables are restored.
 """
 
 from __future__ import annotations
@@ -10,18 +12,22 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.errors import UsageError
 from bkctl.restore.chosen_tables import ChosenTable, databases_of
+from bkctl.tidb.check_names import with_unique_check_names
 from bkctl.tidb.create_table import (
     add_foreign_key,
     create_database,
     create_statement,
+    index_definition,
     quoted,
 )
+from bkctl.tidb.model import Index
 from bkctl.tidb.renames import TableName
-from bkctl.tikv.sql import SqlClient, SqlError
+from bkctl.tidb.sequences import restart_statements
+from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 _MAX_NAME = 64
 _IDS = 1 << 24
-_UNKNOWN_VARIABLE = 1193
+_UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1193, 3822
 _NOT_SUPER = (1227, 8121)
 # Ways of creating tables that some versions of TiDB have to be asked for.
 _ALLOWED = (
@@ -32,22 +38,37 @@ _ALLOWED = (
 
 
 class NewTables:
-    """Creates the chosen tables; `notes` says by their shown names what did not come with them."""
+    """The chosen tables in the target cluster.
+
+    By a table's new name, `left_out` has the reason why it is not restored, and `notes` has the
+    differences between it and the table in the backup.
+    """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
-        """`stamp` tells the temporary names from those of other restores."""
+        """`stamp` distinguishes the temporary names from those of other restores."""
         self._sql, self._chosen = sql, chosen
         self._made_databases: list[str] = []
-        self._made: list[tuple[str, str]] = []
+        self._made: dict[TableName, str] = {}
         self._temporary = {
             each.new_name: _temporary_name(each.new_name, stamp % _IDS, number)
             for number, each in enumerate(chosen)
         }
-        self.with_rows = tuple(each for each in chosen if each.has_rows)
+        self.left_out = {each.new_name: each.refusal for each in chosen if each.refusal}
+        self.notes = {each.new_name: list(each.notes) for each in chosen}
+
+    @property
+    def remaining(self) -> list[ChosenTable]:
+        """Return the tables, views and sequences that have not been left out."""
+        return [each for each in self._chosen if each.new_name not in self.left_out]
+
+    @property
+    def with_rows(self) -> list[ChosenTable]:
+        """Return the remaining tables, without views and sequences."""
+        return [each for each in self.remaining if each.has_rows]
 
     def temporary_name(self, chosen: ChosenTable) -> TableName:
-        """What a table is called until it is whole."""
-        return self._temporary[chosen.new_name]
+        """Return the name of a table or sequence while the restore runs."""
+        return self._temporary[chosen.new_name] if chosen.has_rows else chosen.new_name
 
     def check_rights(self) -> None:
         """Raise UsageError for a user who could not have tables checked in the end."""
@@ -62,8 +83,8 @@ class NewTables:
 
     def check_absent(self) -> None:
         """Raise UsageError if anything of those names is there."""
-        there = self.existing(each.new_name for each in self._chosen)
-        for each in self._chosen:
+        there = self.existing(each.new_name for each in self.remaining)
+        for each in self.remaining:
             if _folded(each.new_name) in there:
                 old, new = ".".join(each.old_name), f"{each.shown}_old"
                 raise UsageError(
@@ -72,7 +93,7 @@ class NewTables:
                 )
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
-        """Those of the names that the cluster has, in small letters."""
+        """Return the lower-case names of all tables in the databases of `names`."""
         databases = sorted({database.lower() for database, _ in names})
         if not databases:
             return set()
@@ -85,27 +106,24 @@ class NewTables:
         return {_folded((str(database), str(table))) for database, table in found}
 
     def create(self) -> None:
-        """Create databases that are missing, sequences, and empty tables.
-
-        Where TiDB refuses one, what was made is dropped again, and a UsageError says which.
-        """
+        """Create the missing databases, the sequences and the empty tables."""
         self._allow()
-        there = {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
-        try:
-            for name, document in databases_of(self._chosen).items():
-                if name.lower() not in there:
-                    self._do(name, create_database(document, quoted(name)))
-                    self._made_databases.append(name)
-                    there.add(name.lower())
-            for each in sorted(self._chosen, key=lambda each: each.table.sequence is None):
+        self._create_databases()
+        for each in sorted(self.remaining, key=lambda each: each.table.sequence is None):
+            try:
                 if each.table.sequence is not None:
                     self._create_sequence(each)
                 elif each.has_rows:
-                    name = quoted(*self.temporary_name(each))
-                    self._create(each, name, "TABLE")
-        except UsageError:
-            self.drop()
-            raise
+                    self._create_table(each)
+            except StatementRejectedError as e:
+                self.leave_out(each, _rejected(e))
+
+    def leave_out(self, each: ChosenTable, reason: str) -> None:
+        """Exclude a table from the restore, and drop it if it has been created."""
+        if each.new_name in self._made:
+            self._sql.rows(self._made[each.new_name])
+            del self._made[each.new_name]
+        self.left_out[each.new_name] = reason
 
     def _allow(self) -> None:
         for variable in _ALLOWED:
@@ -115,118 +133,161 @@ class NewTables:
                 if e.code != _UNKNOWN_VARIABLE:
                     raise
 
+    def _create_databases(self) -> None:
+        there = {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
+        for name, document in databases_of(self.remaining).items():
+            if name.lower() in there:
+                continue
+            there.add(name.lower())
+            try:
+                self._sql.rows(create_database(document, quoted(name)))
+                self._made_databases.append(name)
+            except StatementRejectedError as e:
+                for each in self.remaining:
+                    if each.new_name[0].lower() == name.lower():
+                        self.leave_out(each, f"its database cannot be created: {e}")
+
     def _create_sequence(self, each: ChosenTable) -> None:
         name = quoted(*each.new_name)
-        self._create(each, name, "SEQUENCE")
-        if each.table.auto_inc_id != 1:  # below 1 for those that descend
-            self._do(each.shown, f"SELECT SETVAL({name}, {each.table.auto_inc_id - 1})")
-
-    def _create(self, each: ChosenTable, name: str, kind: str) -> None:
-        try:
-            statement = create_statement(each.table, name)
-        except UsageError as e:
-            raise UsageError(f"{each.shown} {e}, and cannot be created") from None
-        self._do(each.shown, statement)
-        self._made.append((kind, name))
-
-    def _do(self, shown: str, statement: str) -> None:
-        try:
+        self._sql.rows(create_statement(each.table, name))
+        self._made[each.new_name] = f"DROP SEQUENCE {name}"
+        for statement in restart_statements(each.table, name):
             self._sql.rows(statement)
-        except SqlError as e:
-            raise UsageError(f"{shown} cannot be created as it was: {e}") from None
 
-    def raise_row_ids(self, each: ChosenTable, beyond: int) -> None:
-        """Have hidden row ids begin behind `beyond`, where AUTO_INCREMENT has a counter of its own.
-
-        They follow the highest one that was ever written, be that taken back.
-        """
+    def _create_table(self, each: ChosenTable) -> None:
         name = quoted(*self.temporary_name(each))
-        for statement in (
-            "SET SESSION tidb_opt_write_row_id = 1",
-            "BEGIN",
-            f"INSERT IGNORE INTO {name} (_tidb_rowid) VALUES ({beyond})",
-            "ROLLBACK",
-            "SET SESSION tidb_opt_write_row_id = 0",
-        ):
-            self._sql.rows(statement)
+        try:
+            self._sql.rows(create_statement(each.table, name))
+        except StatementRejectedError as e:
+            if e.code != _DUPLICATE_CHECK_NAME:
+                raise
+            database, table_name = each.new_name
+            found = self._sql.rows(
+                "SELECT constraint_name FROM information_schema.check_constraints "
+                "WHERE LOWER(constraint_schema) = %s",
+                database.lower(),
+            )
+            taken = {str(row[0]).lower() for row in found}
+            table, notes = with_unique_check_names(each.table, table_name, taken)
+            self._sql.rows(create_statement(table, name))
+            self.notes[each.new_name] += notes
+        self._made[each.new_name] = f"DROP TABLE {name}"
+
+    def rebuild_index(self, each: ChosenTable, index: Index) -> None:
+        """Have TiDB build an index from the loaded rows; raise StatementRejectedError."""
+        name = quoted(*self.temporary_name(each))
+        self._sql.rows(f"ALTER TABLE {name} DROP INDEX {quoted(index.name.text)}")
+        self._sql.rows(f"ALTER TABLE {name} ADD {index_definition(each.table, index)}")
 
     def problem_with(self, each: ChosenTable, rows: int) -> str:
-        """What TiDB finds wrong with a table that is to have so many rows; empty if nothing."""
+        """Return what TiDB finds wrong with a table that should have `rows` rows, if anything."""
         name = quoted(*self.temporary_name(each))
-        count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
-        if count != rows:
-            return f"has {count:,} rows, where the backup has {rows:,}"
-        if each.table.temp_table_type:
-            return ""  # TiDB checks none of those; nothing of them is stored.
         try:
-            self._sql.rows(f"ADMIN CHECK TABLE {name}")
-        except SqlError as e:
-            return f"is not as it should be: {e}"
+            count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
+            if count != rows:
+                return f"has {count:,} rows, where the backup has {rows:,}"
+            if not each.table.temp_table_type:  # TiDB cannot check these, and stores no rows.
+                self._sql.rows(f"ADMIN CHECK TABLE {name}")
+        except StatementRejectedError as e:
+            return f"failed TiDB's check: {e}"
         return ""
 
-    def finish(self) -> Iterator[tuple[ChosenTable, str]]:
-        """Give tables their names, all at once; yield what could not follow them, and why not.
+    def finish(self, checked: Sequence[ChosenTable]) -> None:
+        """Rename the `checked` tables, then add their foreign keys and create the views.
 
-        Foreign keys and views do, which may lead to tables that are not there.
+        Afterwards `removal` covers only the tables that keep their temporary names.
         """
-        if self.with_rows:
+        if checked:
             renames = ", ".join(
                 f"{quoted(*self.temporary_name(each))} TO {quoted(*each.new_name)}"
-                for each in self.with_rows
+                for each in checked
             )
             self._sql.rows(f"RENAME TABLE {renames}")
-        self._made.clear()
-        self._made_databases.clear()
-        yield from self._add_foreign_keys()
-        yield from self._create_views()
+        finished = [*checked, *(each for each in self.remaining if not each.has_rows)]
+        for each in finished:
+            self._made.pop(each.new_name, None)
+        created_databases = self._made_databases
+        used = {each.new_name[0].lower() for each in finished}
+        self._made_databases = [each for each in created_databases if each.lower() not in used]
+        for each, note in self._add_foreign_keys(checked):
+            self.notes[each.new_name].append(note)
+        self._create_views()
+        self._drop_unused(created_databases)
 
-    def _add_foreign_keys(self) -> Iterator[tuple[ChosenTable, str]]:
+    def _drop_unused(self, created_databases: Sequence[str]) -> None:
+        """Drop the databases that were created only for tables that have been left out."""
+        needed = {each.new_name[0].lower() for each in self.remaining}
+        unused = [each for each in created_databases if each.lower() not in needed]
+        occupied = {database for database, _ in self.existing((each, "") for each in unused)}
+        for name in unused:
+            if name.lower() not in occupied:
+                self._sql.rows(f"DROP DATABASE {quoted(name)}")
+        self._made_databases = [each for each in self._made_databases if each not in unused]
+
+    def _add_foreign_keys(self, tables: Sequence[ChosenTable]) -> Iterator[tuple[ChosenTable, str]]:
+        """Add the foreign keys; yield a note for each one that does not work as it did."""
+        keys = [(each, key) for each in tables for key in each.foreign_keys]
+        if not keys:
+            return
+        setting = self._sql.rows("SHOW GLOBAL VARIABLES LIKE 'tidb_enable_foreign_key'")
+        will_enforce = bool(setting) and str(setting[0][1]).upper() in ("ON", "1")
         new_names = {_folded(each.old_name): each.new_name for each in self._chosen}
-        for each in self.with_rows:
-            for foreign_key in each.foreign_keys:
-                old = (foreign_key.database.text or each.old_name[0], foreign_key.table.text)
-                to = new_names.get(_folded(old), old)
-                what = f"foreign key {foreign_key.name.text!a} to {'.'.join(to)}"
-                if _folded(to) not in self.existing([to]):
-                    yield each, f"{what} is left out: that table is not there"
-                    continue
+        old = [(key.database.text or each.old_name[0], key.table.text) for each, key in keys]
+        parents = [new_names.get(_folded(name), name) for name in old]
+        there = self.existing(parents)
+        for (each, key), parent in zip(keys, parents, strict=True):
+            what = f"foreign key {key.name.text!a} to {'.'.join(parent)}"
+            statement = add_foreign_key(key, quoted(*each.new_name), quoted(*parent))
+            if _folded(parent) not in there:
+                yield each, f"{what} is left out: that table is not there"
+            elif will_enforce and not key.is_enforced:
+                why = "it was never enforced, and this TiDB would enforce it"
+                yield each, f"{what} is left out: {why}; to enforce it, run: {statement}"
+            else:
                 try:
-                    self._sql.rows(
-                        add_foreign_key(foreign_key, quoted(*each.new_name), quoted(*to))
-                    )
-                except SqlError as e:
+                    self._sql.rows(statement)
+                except StatementRejectedError as e:
                     yield each, f"{what} is left out: {e}"
+                    continue
+                if key.is_enforced and not will_enforce:
+                    yield each, f"{what} is not enforced: tidb_enable_foreign_key is not ON"
 
-    def _create_views(self) -> Iterator[tuple[ChosenTable, str]]:
-        """Views may read other views: who fails is tried again when others have been made."""
-        waiting = [each for each in self._chosen if each.table.view is not None]
-        problems: dict[str, str] = {}
+    def _create_views(self) -> None:
+        """Create the views in several rounds, because a view can read another view."""
+        waiting = [each for each in self.remaining if each.table.view is not None]
         while waiting:
             failed = []
             for each in waiting:
                 try:
                     self._sql.rows(create_statement(each.table, quoted(*each.new_name)))
-                except SqlError as e:
-                    problems[each.shown] = str(e)
-                    failed.append(each)
+                except StatementRejectedError as e:
+                    failed.append((each, e))
             if len(failed) == len(waiting):
-                for each in failed:
-                    yield each, f"the view is left out: {problems[each.shown]}"
+                for each, error in failed:
+                    reason = f"TiDB rejects the view: {error}; restore it with the tables it reads"
+                    self.leave_out(each, reason)
                 return
-            waiting = failed
+            waiting = [each for each, _ in failed]
 
     @property
     def removal(self) -> tuple[str, ...]:
-        """The statements that remove what was made and is not whole; none if nothing is."""
-        tables = (f"DROP {kind} {name}" for kind, name in self._made)
-        return (*tables, *(f"DROP DATABASE {quoted(each)}" for each in self._made_databases))
+        """Return the statements that remove what has been created and is not finished."""
+        databases = (f"DROP DATABASE {quoted(each)}" for each in self._made_databases)
+        return (*self._made.values(), *databases)
 
     def drop(self) -> None:
-        """Remove what was made."""
+        """Remove what has been created and is not finished."""
         for statement in self.removal:
             self._sql.rows(statement)
         self._made.clear()
         self._made_databases.clear()
+
+
+def _rejected(error: StatementRejectedError) -> str:
+    return (
+        f"TiDB rejects its definition: {error}; restore it into a TiDB with the version and "
+        "settings of the source cluster"
+    )
 
 
 def _temporary_name(name: TableName, stamp: int, number: int) -> TableName:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from bkctl.errors import UsageError
 from bkctl.tidb.model import (
@@ -20,7 +20,6 @@ from bkctl.tidb.model import (
     NO_DEFAULT,
     NOT_NULL,
     ON_UPDATE_NOW,
-    PUBLIC,
     UNSIGNED,
     ZEROFILL,
     Column,
@@ -81,7 +80,14 @@ _NOW, _TODAY = "CURRENT_TIMESTAMP", "CURRENT_DATE"
 _RANGE, _HASH, _LIST, _KEY = 1, 2, 3, 4
 _PARTED_BY = {_RANGE: "RANGE", _HASH: "HASH", _LIST: "LIST", _KEY: "KEY"}
 _REFER = {1: "RESTRICT", 2: "CASCADE", 3: "SET NULL", 4: "NO ACTION", 5: "SET DEFAULT"}
-_UNITS = ("", "MICROSECOND", "SECOND", "MINUTE", "HOUR", "DAY", "WEEK", "MONTH", "QUARTER", "YEAR")
+_UNITS = (
+    *("MICROSECOND", "SECOND", "MINUTE", "HOUR", "DAY", "WEEK", "MONTH", "QUARTER", "YEAR"),
+    *("SECOND_MICROSECOND", "MINUTE_MICROSECOND", "MINUTE_SECOND", "HOUR_MICROSECOND"),
+    *("HOUR_SECOND", "HOUR_MINUTE", "DAY_MICROSECOND", "DAY_SECOND", "DAY_MINUTE", "DAY_HOUR"),
+    "YEAR_MONTH",
+)
+"""The time units in the order of TiDB's numbers for them, which start at 1."""
+
 _ALGORITHMS = ("UNDEFINED", "MERGE", "TEMPTABLE")
 _SECURITIES = ("DEFINER", "INVOKER")
 _GLOBAL_TEMPORARY = 1
@@ -97,6 +103,22 @@ def quoted(*names: str) -> str:
 def text_of(text: str) -> str:
     """A text as SQL has it."""
     return "'" + text.translate(_ESCAPED) + "'"
+
+
+def conditional(marker: str, text: str) -> str:
+    """Return `text` in a comment that only the servers which know `marker` execute.
+
+    Other servers end the comment at the first `*/`, even inside a name or a string, and would
+    execute the rest. So text that contains a comment delimiter is returned without a comment.
+    """
+    return text if "*/" in text or "/*" in text else f"/*{marker} {text} */"
+
+
+def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
+    """Return the name for one of TiDB's enumerated values; raise UsageError for an unknown one."""
+    if not first <= number < first + len(names):
+        raise UsageError(f"has the unknown {what} {number}")
+    return names[number - first]
 
 
 def create_database(document: Document, name: str) -> str:
@@ -126,19 +148,15 @@ def create_statement(table: Table, name: str, foreign_keys: Iterable[str] = ()) 
     if table.pk_is_handle:
         primary = quoted(table.primary_columns[0].name.text)
         inside.append(f"PRIMARY KEY ({primary}) /*T![clustered_index] CLUSTERED */")
-    inside += [_index(table, each) for each in table.indexes if not _is_computed(table, each)]
-    for constraint in table.constraint_info or ():
-        if constraint.state == PUBLIC:
-            unless = "" if constraint.enforced else " /*!80016 NOT ENFORCED */"
-            named = quoted(constraint.name.text)
-            inside.append(f"CONSTRAINT {named} CHECK ({constraint.expr_string}){unless}")
-    inside += foreign_keys
     lines = ",\n".join(f"  {line}" for line in inside)
-    lines += "".join(
-        f" /*!80013 ,\n  {_index(table, each)} */"
-        for each in table.indexes
-        if _is_computed(table, each)
-    )
+    for index in table.indexes:
+        line = f",\n  {index_definition(table, index)}"
+        lines += f" {conditional('!80013', line)}" if _is_computed(table, index) else line
+    for constraint in table.constraints:
+        unless = "" if constraint.enforced else " /*!80016 NOT ENFORCED */"
+        named = quoted(constraint.name.text)
+        lines += f",\n  CONSTRAINT {named} CHECK ({constraint.expr_string}){unless}"
+    lines += "".join(f",\n  {line}" for line in foreign_keys)
     parted = _partition(table.partition) if table.partition and table.partition.enable else ""
     return f"CREATE {kind} {name} (\n{lines}\n) ENGINE={engine}{_options(table)}{parted}"
 
@@ -170,10 +188,12 @@ def _create_view(table: Table, name: str) -> str:
     if definer is not None:
         is_known = definer.auth_name and definer.auth_host
         user = (definer.auth_name, definer.auth_host) if is_known else (definer.name, definer.host)
-        by = f" /*T! DEFINER={quoted(user[0])}@{quoted(user[1])} */"
+        by = " " + conditional("T!", f"DEFINER={quoted(user[0])}@{quoted(user[1])}")
+    algorithm = _name_at(_ALGORITHMS, view.algorithm, "view algorithm")
+    security = _name_at(_SECURITIES, view.security, "SQL SECURITY setting")
     return (
-        f"CREATE ALGORITHM={_ALGORITHMS[view.algorithm]}{by} "
-        f"SQL SECURITY {_SECURITIES[view.security]} VIEW {name} ({columns}) AS {view.select}"
+        f"CREATE ALGORITHM={algorithm}{by} "
+        f"SQL SECURITY {security} VIEW {name} ({columns}) AS {view.select}"
     )
 
 
@@ -225,7 +245,7 @@ def type_of(kind: FieldType) -> str:
     elif kind.kind in (_TIMESTAMP, _DATETIME, _TIME):
         name += _fraction(kind)
     elif kind.kind in (_FLOAT, _DOUBLE):
-        name += f"({kind.length},{kind.decimals})" if kind.decimals > 0 <= kind.length else ""
+        name += f"({kind.length},{kind.decimals})" if kind.decimals >= 0 < kind.length else ""
     elif kind.kind == _DECIMAL:
         name += f"({_or_else(kind.length, _DECIMAL_LENGTH)},{max(kind.decimals, 0)})"
     elif kind.kind in _DISPLAYED:
@@ -270,15 +290,16 @@ def _default(column: Column) -> str:
     if default is None:
         return "" if column.has(NOT_NULL) else "DEFAULT NULL"
     text = str(default)
-    if text.upper() == _NOW and kind in (_TIMESTAMP, _DATETIME):
+    if text.upper() == _NOW and kind in (_TIMESTAMP, _DATETIME, _DATE):
         return f"DEFAULT {_NOW}{_fraction(column.type)}"
-    if text.upper() == _TODAY and kind == _DATE:
+    if text.upper() == _TODAY and kind in (_TIMESTAMP, _DATETIME, _DATE):
         return f"DEFAULT ({_TODAY})"
     if column.default_is_expr:
         if not text.lower().startswith("nextval("):
             return f"DEFAULT ({text})"
         # Older versions of TiDB have no parentheses here, and MySQL has no sequences.
-        return f"/*T! DEFAULT {text} */ /*M!100303 DEFAULT {text} */"
+        clause = f"DEFAULT {text}"
+        return " ".join(dict.fromkeys(conditional(each, clause) for each in ("T!", "M!100303")))
     return f"DEFAULT {text_of(text)}"
 
 
@@ -287,7 +308,8 @@ def _is_computed(table: Table, index: Index) -> bool:
     return any((table.cols or [])[each.offset].hidden for each in index.columns)
 
 
-def _index(table: Table, index: Index) -> str:
+def index_definition(table: Table, index: Index) -> str:
+    """Return an index as CREATE TABLE and ALTER TABLE ... ADD define it."""
     if index.is_columnar:
         raise UsageError(f"has an index {index.name.text!a} of a kind that only TiFlash knows")
     parts = []
@@ -305,14 +327,18 @@ def _index(table: Table, index: Index) -> str:
     line = f"{kind} ({', '.join(parts)})"
     if index.condition_expr_string:
         line += f" WHERE {index.condition_expr_string}"
+    # An expression index is itself written in a comment, and comments cannot be nested.
+    is_in_comment = _is_computed(table, index)
     if index.is_invisible:
-        line += " /*!80000 INVISIBLE */"
+        line += " INVISIBLE" if is_in_comment else " /*!80000 INVISIBLE */"
     if index.comment:
         line += f" COMMENT {text_of(index.comment)}"
     if index.is_primary:
         how = "CLUSTERED" if table.is_clustered else "NONCLUSTERED"
         line += f" /*T![clustered_index] {how} */"
-    return line + (" /*T![global_index] GLOBAL */" if index.is_global else "")
+    if index.is_global:
+        line += " GLOBAL" if is_in_comment else " /*T![global_index] GLOBAL */"
+    return line
 
 
 def _options(table: Table) -> str:
@@ -343,24 +369,26 @@ def _options(table: Table) -> str:
 
 
 def _placement(policy: Policy | None) -> str:
-    return f"/*T![placement] PLACEMENT POLICY={quoted(policy.name.text)} */" if policy else ""
+    if policy is None:
+        return ""
+    return conditional("T![placement]", f"PLACEMENT POLICY={quoted(policy.name.text)}")
 
 
 def _ttl(ttl: TimeToLive) -> str:
-    unit = _UNITS[ttl.interval_time_unit]
+    unit = _name_at(_UNITS, ttl.interval_time_unit, "TTL time unit", first=1)
     parts = [
         f"TTL={quoted(ttl.column.text)} + INTERVAL {ttl.interval_expr} {unit}",
         f"TTL_ENABLE='{'ON' if ttl.enable else 'OFF'}'",
     ]
     if ttl.job_interval:
         parts.append(f"TTL_JOB_INTERVAL={text_of(ttl.job_interval)}")
-    return " ".join(f"/*T![ttl] {part} */" for part in parts)
+    return " ".join(conditional("T![ttl]", part) for part in parts)
 
 
 def _partition(partition: Partition) -> str:
     how = _PARTED_BY.get(partition.type)
     if how is None:
-        raise UsageError(f"is partitioned in a way ({partition.type}) that is unknown")
+        raise UsageError(f"has the unknown partitioning type {partition.type}")
     definitions = partition.definitions or []
     columns = ", ".join(quoted(each.text) for each in partition.columns or ())
     if how == "KEY":
@@ -383,9 +411,9 @@ def _definition(kind: int, each: PartitionDefinition) -> str:
     if kind == _RANGE:
         line += f" VALUES LESS THAN ({', '.join(each.less_than or ())})"
     elif kind == _LIST:
-        values = (", ".join(row) for row in each.in_values or ())
-        many = any(len(row) > 1 for row in each.in_values or ())
-        line += f" VALUES IN ({', '.join(f'({row})' if many else row for row in values)})"
+        rows = each.in_values or [["DEFAULT"]]
+        values = (f"({', '.join(row)})" if len(row) > 1 else "".join(row) for row in rows)
+        line += f" VALUES IN ({', '.join(values)})"
     if each.comment:
         line += f" COMMENT {text_of(each.comment)}"
     return line + (f" {_placement(each.policy)}" if each.policy else "")

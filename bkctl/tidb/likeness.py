@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 from bkctl.tidb.create_table import type_of
 from bkctl.tidb.model import AUTO_INCREMENT, NOT_NULL, ON_UPDATE_NOW, PRIMARY, Column, Index, Table
-from bkctl.tidb.schemas import Document
 
 _TOLD_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
 _OPTIONS = {
@@ -26,17 +25,6 @@ _OPTIONS = {
     "ttl": "TTL",
 }
 """Of Table, what has no effect on what is stored."""
-
-_KNOWN = frozenset(
-    """id name charset collate cols index_info constraint_info fk_info state pk_is_handle
-    is_common_handle common_handle_version comment auto_inc_id auto_inc_id_extra auto_id_cache
-    auto_rand_id max_col_id max_idx_id max_fk_id max_cst_id update_timestamp old_schema_id
-    ShardRowIDBits max_shard_row_id_bits auto_random_bits auto_random_range_bits
-    pre_split_regions partition compression view sequence Lock version tiflash_replica
-    temp_table_type cache_table_status policy_ref_info stats_options exchange_partition_info
-    ttl_info revision""".split()  # noqa: SIM905 - a list would take a page
-)
-"""Fields of a TableInfo that are compared in other ways, or are each cluster's own."""
 
 
 def differences(old: Table, new: Table) -> Iterator[str]:
@@ -62,8 +50,8 @@ def differences(old: Table, new: Table) -> Iterator[str]:
         yield "it has other partitions"
 
 
-def losses(old: Table, new: Table, before: Document, after: Document) -> Iterator[str]:
-    """What of a table did not come with it, though its rows can; the last two are TableInfos."""
+def losses(old: Table, new: Table) -> Iterator[str]:
+    """Yield the parts of the definition of `old` that `new` lacks, and that no row depends on."""
     for attribute, name in _OPTIONS.items():
         if getattr(old, attribute) != getattr(new, attribute):
             yield name
@@ -75,11 +63,8 @@ def losses(old: Table, new: Table, before: Document, after: Document) -> Iterato
         found = same_index(index, new)
         if found and (index.comment, index.is_invisible) != (found.comment, found.is_invisible):
             yield f"the comment or INVISIBLE of index {index.name.text!a}"
-    if len(old.constraint_info or ()) != len(new.constraint_info or ()):
-        yield "CHECK constraints"
-    for field, value in before.items():
-        if field not in _KNOWN and value and after.get(field) != value:
-            yield f"what its schema has as {field!a}"
+    if len(old.constraints) != len(new.constraints):
+        yield "CHECK constraints (TiDB ignores them unless tidb_enable_check_constraint is ON)"
 
 
 def same_index(index: Index, table: Table) -> Index | None:
@@ -102,5 +87,5 @@ def _stored_as(column: Column) -> str:
 
 def _traits(index: Index) -> tuple[object, ...]:
     lengths = tuple(each.length for each in index.columns)
-    kind = (index.is_unique, index.is_primary, index.is_global, index.global_index_version)
+    kind = (index.is_unique, index.is_primary, index.is_global)
     return lengths, kind, bool(index.condition_expr_string)

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
+from bkctl.tidb.counters import decode_next_value
 from bkctl.tidb.schemas import Document
 
 PUBLIC = 5
@@ -147,6 +149,17 @@ class ForeignKey(Struct, frozen=True):
     cols: list[Name] | None = None
     on_delete: int = 0
     on_update: int = 0
+    state: int = PUBLIC
+    version: int = 0
+
+    @property
+    def is_enforced(self) -> bool:
+        """Return whether TiDB checks the key and cascades along it.
+
+        Keys of version 0 have no effect. They were created by TiDB 6.5 or older, or while
+        tidb_enable_foreign_key was off.
+        """
+        return self.version > 0
 
 
 class Constraint(Struct, frozen=True):
@@ -203,8 +216,7 @@ class Table(Struct, frozen=True):
     """A table, view or sequence.
 
     `max_col_id` tells of columns that were dropped; rows may still have them.
-    Its counters are the next values, as br has them: of `auto_inc_id` with AUTO_ID_CACHE=1 that of
-    the AUTO_INCREMENT column, and `auto_inc_id_extra` that of hidden row ids; else of both.
+    The counters are next values, as `bkctl.tidb.counters` describes them.
     """
 
     id: int
@@ -224,6 +236,8 @@ class Table(Struct, frozen=True):
     auto_inc_id_extra: int = 0
     auto_id_cache: int = 0
     auto_rand_id: int = 0
+    sequence_round: int | None = None
+    max_shard_row_id_bits: int = 0
     shard_row_id_bits: int = field(name="ShardRowIDBits", default=0)
     auto_random_bits: int = 0
     auto_random_range_bits: int = 0
@@ -250,6 +264,26 @@ class Table(Struct, frozen=True):
         return [each for each in self.index_info or () if each.state == PUBLIC]
 
     @property
+    def foreign_keys(self) -> list[ForeignKey]:
+        """Return the foreign keys that are not in the middle of being added or dropped."""
+        return [each for each in self.fk_info or () if each.state == PUBLIC]
+
+    @property
+    def constraints(self) -> list[Constraint]:
+        """Return the CHECK constraints that are not in the middle of being added or dropped."""
+        return [each for each in self.constraint_info or () if each.state == PUBLIC]
+
+    @property
+    def auto_increment_column(self) -> Column | None:
+        """Return the AUTO_INCREMENT column, or None if the table has none."""
+        return next((each for each in self.columns if each.has(AUTO_INCREMENT)), None)
+
+    def without_columnar_indexes(self) -> Table:
+        """Return the table without the indexes that only TiFlash stores."""
+        kept = [each for each in self.index_info or () if not each.is_columnar]
+        return replace(self, index_info=kept)
+
+    @property
     def is_clustered(self) -> bool:
         """Whether rows are kept by their primary key, and have no hidden row ids."""
         return self.pk_is_handle or self.is_common_handle
@@ -272,8 +306,18 @@ class Table(Struct, frozen=True):
 
 
 def read_model(document: Document, shown: str) -> Table:
-    """Read a TableInfo; `shown` names the table in the CorruptionError for one that is none."""
+    """Read a TableInfo; `shown`, if not empty, names the table in the CorruptionError."""
     try:
-        return msgspec.convert(document, Table)
+        table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:
-        raise CorruptionError(f"table {shown}: its schema is no TableInfo ({e})") from None
+        subject = f"table {shown}: " if shown else ""
+        raise CorruptionError(f"{subject}its metadata is not a valid TableInfo ({e})") from None
+    if table.sequence is not None:
+        return table
+    column = table.auto_increment_column
+    is_unsigned = column is not None and column.has(UNSIGNED)
+    return replace(
+        table,
+        auto_inc_id=decode_next_value(table.auto_inc_id, is_unsigned),
+        auto_inc_id_extra=decode_next_value(table.auto_inc_id_extra, is_unsigned),
+    )

@@ -2,6 +2,13 @@
 
 Ids are found by names: of columns, indexes and partitions; the columns behind expressions of
 indexes by their places in those.
+
+A global index of version 1 has the partition ID in its keys as well as in its values:
+
+    t | table id | _i | index id | values | 7E partition id | handle
+
+New partition IDs can sort in another order than the old ones, and the target can use another
+version than the source. Such an index is not moved; TiDB rebuilds it from the restored rows.
 """
 
 from __future__ import annotations
@@ -56,11 +63,23 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
     return sorted(parts, key=lambda part: part.new.prefix)
 
 
+def indexes_to_rebuild(old: Table, new: Table) -> list[Index]:
+    """Return the indexes of `old` that `moved_parts` leaves out and TiDB has to build."""
+    return [index for index in old.indexes if _needs_rebuild(index, same_index(index, new))]
+
+
+def _needs_rebuild(index: Index, other: Index | None) -> bool:
+    if other is None or not index.is_global:
+        return False
+    return bool(index.global_index_version or other.global_index_version)
+
+
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
-    """The indexes that have keys of their own."""
+    """Yield the indexes whose keys are moved, each with its counterpart in `new`."""
     for index in old.indexes:
         other = same_index(index, new)
-        if other is not None and not (index.is_primary and old.is_clustered):
+        is_handle = index.is_primary and old.is_clustered
+        if other is not None and not is_handle and not _needs_rebuild(index, other):
             yield index, other
 
 

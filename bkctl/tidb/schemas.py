@@ -6,6 +6,7 @@
                     IID:<id>         the same, where auto_increment has a counter of its own
                     TARID:<id>       the last auto_random value
                     SID:<id>         the last value of a sequence
+                    SequenceCycle:<id>   how often a sequence has started over
     hash Policies   Policy:<id>      00, PolicyInfo, JSON
 
 The JSON is passed on with every field it has; what br changes is changed in the same way. Source:
@@ -23,8 +24,10 @@ from msgspec import Struct, structs
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import CorruptionError
+from bkctl.tidb.counters import KINDS, with_counters
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END, field_of, hash_range
-from bkctl.tidb.table_head import PUBLIC, Named, read_head
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.table_head import PUBLIC, Named, read_head, read_name
 
 Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Gives the pairs of raw user keys in [start, end) as of one moment, in key order."""
@@ -35,10 +38,7 @@ SYSTEM_DATABASES = frozenset({"mysql", "sys", "workload_schema"})
 _RENAMED = "__TiDB_BR_Temporary_"
 _DATABASES, _POLICIES = b"DBs", b"Policies"
 _TABLE = b"Table:"
-_AUTO_INCREMENT = 512
-_SEPARATE_VERSION = 5
 _MAX_VALUES = 1 << 21
-_COUNTERS = frozenset({b"TID", b"IID", b"TARID", b"SID"})
 
 Document = dict[str, object]
 """A DBInfo or TableInfo: everything that was stored, whatever the version of TiDB."""
@@ -60,7 +60,8 @@ class DatabaseInfo(Struct, frozen=True):
 class TableInfo(Struct, frozen=True, dict=True):
     """A table, view or sequence of a database, and its TableInfo as it is `stored`.
 
-    `partitions` are empty where it has none; `indexes` are those that are complete.
+    `partitions` are empty where it has none; `indexes` are those that are complete. `problem`
+    is set if the TableInfo cannot be read; then only the database and possibly the name are known.
     """
 
     database: DatabaseInfo
@@ -69,11 +70,17 @@ class TableInfo(Struct, frozen=True, dict=True):
     stored: bytes
     partitions: tuple[Named, ...]
     indexes: tuple[Named, ...]
+    problem: str = ""
 
     @cached_property
     def document(self) -> Document:
         """All of it; CorruptionError for more than a table can have."""
         return _parse(self.stored, self.name.encode())
+
+    def matches(self, wanted: TableFilter) -> bool:
+        """Return whether a filter selects the table, or might select it if its name is unknown."""
+        is_unnamed = bool(self.problem) and read_name(self.stored) is None
+        return is_unnamed or wanted.takes(self.database.name, self.name)
 
     def column_id(self, name: str) -> int:
         """The id of the column of that name, in small letters; CorruptionError without one."""
@@ -107,7 +114,8 @@ class SchemaReader:
         self.databases = tuple(
             _database(_parse(value, field), field) for field, value in self._fields(_DATABASES)
         )
-        self._counters: dict[tuple[int, bytes], int] = {}
+        self._counters: dict[int, dict[bytes, list[int]]] = {}
+        self._counted_databases: set[int] = set()
 
     def policies(self) -> Iterator[bytes]:
         """The placement policies, as br has them: PolicyInfo, JSON."""
@@ -128,55 +136,47 @@ class SchemaReader:
             return _table(database, value, field)
         return None
 
-    def all_tables(self) -> Iterator[TableInfo]:
-        """The tables of all databases, TiDB's own as well, read in one go."""
+    def all_tables(self, *, keep_unreadable: bool = False) -> Iterator[TableInfo]:
+        """Yield the tables of all databases, including TiDB's own, from a single scan.
+
+        With `keep_unreadable`, a table whose TableInfo cannot be read is yielded with its `problem`
+        set. Otherwise it raises CorruptionError.
+        """
         ranges = sorted((*_tables_of(each), number) for number, each in enumerate(self.databases))
         starts = [start for start, _, _ in ranges]
+        read = _table_or_problem if keep_unreadable else _table
         for raw_key, value in self.records(SCHEMAS, SCHEMAS_END) if ranges else ():
             _, end, number = ranges[bisect_right(starts, raw_key) - 1]
             if starts[0] <= raw_key < end:
                 database = self.databases[number]
-                yield _table(database, value, field_of(raw_key, _hash_of(database)))
+                yield read(database, value, field_of(raw_key, _hash_of(database)))
 
     def read_counters(self) -> None:
-        """Read the counters of all databases: those of a table stay where it was made."""
+        """Read the counters in all databases, because a renamed table can have them in several."""
         for database in self.databases:
-            for field, value in self._fields(_hash_of(database), b"", _TABLE):
-                kind, _, table_id = field.partition(b":")
-                if kind in _COUNTERS and table_id.isdigit():
-                    self._counters[database.id, field] = _number(value, field)
+            self._read_counters_in(database.id)
 
     def as_br_has_it(self, table: TableInfo) -> Document:
         """The TableInfo as br writes it: with the counters, and without what is unfinished."""
-        document = dict(table.document)
-        document["auto_inc_id"] = 1
-        if document.get("sequence") is not None:
-            document["auto_inc_id"] = self._counter(table, b"SID") + 1
-        elif document.get("view") is None and _needs_counter(document):
-            is_separate = (
-                _integer(document, "version") >= _SEPARATE_VERSION
-                and _integer(document, "auto_id_cache") == 1
-            )
-            row_id = self._counter(table, b"TID")
-            if is_separate:
-                document["auto_inc_id"] = self._counter(table, b"IID") + 1
-                document["auto_inc_id_extra"] = row_id + 1
-            else:
-                document["auto_inc_id"] = row_id + 1
-        if _integer(document, "auto_random_bits"):
-            document["auto_rand_id"] = self._counter(table, b"TARID") + 1
+        first_database = _integer(table.document, "old_schema_id")
+        if first_database:  # TiDB can keep counting there after that database was dropped.
+            self._read_counters_in(first_database)
+        document = with_counters(table.document, self._counters.get(table.id, {}))
         if "cache_table_status" in document:
             document["cache_table_status"] = 0
         if indexes := _objects(document, "index_info"):
             document["index_info"] = [each for each in indexes if each.get("state") == PUBLIC]
         return document
 
-    def _counter(self, table: TableInfo, kind: bytes) -> int:
-        field = b"%s:%d" % (kind, table.id)
-        # A table that was renamed into another database goes on with its old counters.
-        first = _integer(table.document, "old_schema_id") or table.database.id
-        own = self._counters.get((table.database.id, field), 0)
-        return self._counters.get((first, field), own)
+    def _read_counters_in(self, database_id: int) -> None:
+        if database_id in self._counted_databases:
+            return
+        for field, value in self._fields(b"DB:%d" % database_id, b"", _TABLE):
+            kind, _, table_id = field.partition(b":")
+            if kind in KINDS and table_id.isdigit():
+                of_table = self._counters.setdefault(int(table_id), {})
+                of_table.setdefault(kind, []).append(_number(value, field))
+        self._counted_databases.add(database_id)
 
     def _fields(
         self, key: bytes, first: bytes = b"", behind: bytes = b""
@@ -210,16 +210,6 @@ def read_table(database: DatabaseInfo, data: bytes) -> TableInfo:
     return _table(database, data, b"TableInfo")
 
 
-def _needs_counter(document: Document) -> bool:
-    """Whether rows of a table are counted: by an id of their own, or an auto_increment column."""
-    if not document.get("pk_is_handle") and not document.get("is_common_handle"):
-        return True
-    types = (column.get("type") for column in _objects(document, "cols"))
-    return any(
-        isinstance(kind, dict) and _integer(kind, "Flag") & _AUTO_INCREMENT for kind in types
-    )
-
-
 def _parse(data: bytes, field: bytes) -> Document:
     try:
         document = loads(data, _MAX_VALUES)
@@ -237,6 +227,14 @@ def _database(document: Document, field: bytes) -> DatabaseInfo:
 def _table(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
     head = read_head(data, field)
     return TableInfo(database, head.id, head.name.text, data, head.partitions, head.indexes)
+
+
+def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
+    try:
+        return _table(database, data, field)
+    except CorruptionError as e:
+        name = read_name(data) or field.decode(errors="replace")
+        return TableInfo(database, 0, name, data, (), (), str(e))
 
 
 def _id(document: Document, field: bytes) -> int:

@@ -13,11 +13,15 @@ import base64
 import json
 import re
 import struct
+from collections.abc import Iterator
 from decimal import Decimal
 
+from msgspec.structs import replace
+
+from bkctl.codec.tso import to_datetime
 from bkctl.errors import UsageError
 from bkctl.tidb import stored_value
-from bkctl.tidb.model import UNSIGNED, Column, FieldType
+from bkctl.tidb.model import UNSIGNED, Column, FieldType, Table
 from bkctl.tidb.stored_json import stored_json
 from bkctl.tidb.stored_value import StoredValue
 
@@ -37,19 +41,50 @@ def stored_default(column: Column) -> StoredValue | None:
     Raises UsageError for a value that bkctl cannot write.
     """
     default = column.origin_default
-    if column.type.kind == _BIT and column.origin_default_bit is not None:
-        return stored_value.unsigned(
-            _bits(column.type, base64.b64decode(column.origin_default_bit))
-        )
-    if default is None:
-        return None
     try:
-        return _encode(column.type, str(default))
-    except (ValueError, ArithmeticError, LookupError, struct.error):
+        if column.type.kind == _BIT and column.origin_default_bit is not None:
+            bits = base64.b64decode(column.origin_default_bit)
+            return stored_value.unsigned(_bits(column.type, bits))
+        return None if default is None else _encode(column.type, str(default))
+    except (ValueError, ArithmeticError, LookupError, StopIteration, TypeError, struct.error):
         raise UsageError(
-            f"column {column.name.text!a} has had the default {str(default)!a} since it was added, "
-            "which bkctl cannot write into rows"
+            f"column {column.name.text!a} was added with the default {str(default)!a}, which "
+            "bkctl cannot write into the rows that are older than the column"
         ) from None
+
+
+def with_read_time(table: Table, ts: int) -> Table:
+    """Return the table with the defaults that depend on the time of reading fixed at the TSO `ts`.
+
+    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in all older rows. They
+    get the date in UTC at `ts`, which is what a query at that time returned.
+    """
+    if not any(map(_depends_on_read_time, table.cols or ())):
+        return table
+
+    def fixed(column: Column) -> Column:
+        if not _depends_on_read_time(column):
+            return column
+        is_date = str(column.origin_default).upper() == "CURRENT_DATE"
+        layout = "%Y-%m-%d" if is_date else "%Y-%m-%d %H:%M:%S"
+        return replace(column, origin_default=to_datetime(ts).strftime(layout))
+
+    return replace(table, cols=[fixed(each) for each in table.cols or ()])
+
+
+def describe_read_time(table: Table, ts: int) -> Iterator[str]:
+    """Yield a note for each column whose older rows get their value from `with_read_time`."""
+    for column, fixed in zip(table.columns, with_read_time(table, ts).columns, strict=True):
+        if column != fixed:
+            yield (
+                f"rows that are older than column {column.name.text!a} have {fixed.origin_default} "
+                "(UTC) in it; TiDB stores no value for them and shows the time of each query"
+            )
+
+
+def _depends_on_read_time(column: Column) -> bool:
+    is_clock = str(column.origin_default).upper() in ("CURRENT_DATE", "CURRENT_TIMESTAMP")
+    return is_clock and column.type.kind in (_DATE, _DATETIME, _TIMESTAMP)
 
 
 def _encode(kind: FieldType, text: str) -> StoredValue:

@@ -62,7 +62,19 @@ class TableHead(Struct, frozen=True):
         )
 
 
+class _NameOnly(Struct, frozen=True):
+    name: _Name
+
+
 _DECODER = msgspec.json.Decoder(TableHead)
+
+
+def read_name(data: bytes) -> str | None:
+    """Return the name in a TableInfo that may otherwise be unreadable, or None if it has none."""
+    try:
+        return msgspec.json.decode(data, type=_NameOnly).name.text
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        return None
 
 
 def read_head(data: bytes, field: bytes) -> TableHead:

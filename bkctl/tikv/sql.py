@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 4000
 _CONNECT_SECONDS = 15
+_CLIENT_ERRORS = range(2000, 3000)
 _SETTINGS = (
     "SET SESSION sql_mode = '', time_zone = '+00:00', foreign_key_checks = 0, "
     "max_execution_time = 0"
@@ -57,6 +58,10 @@ class SqlError(ClusterError):
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
         self.code = code
+
+
+class StatementRejectedError(SqlError):
+    """The server answered a statement with an error; the connection still works."""
 
 
 class SqlClient:
@@ -122,7 +127,9 @@ class SqlClient:
                     return tuple(cursor.fetchall())
             except (pymysql.MySQLError, OSError) as e:
                 code, message = _told(e)
-                raise SqlError(f"{self.server}: {message} (error {code})", code) from None
+                is_lost = not code or code in _CLIENT_ERRORS or isinstance(e, OSError)
+                error = SqlError if is_lost else StatementRejectedError
+                raise error(f"{self.server}: {message} (error {code})", code) from None
 
     def _check_session(self) -> None:
         """Have a session that answers: servers, and what stands before them, end idle ones."""

@@ -40,6 +40,10 @@ def export_document(report: ExportReport) -> dict[str, object]:
         ],
         "notes": list(report.notes),
         "damaged_rows": list(report.damaged),
+        "left_out_tables": [
+            {"database": each.database, "table": each.table, "reason": each.reason}
+            for each in report.left_out
+        ],
         "minority": list(report.minority),
         "errors": [
             {"kind": failure.kind, "message": failure.message} for failure in report.failures
@@ -53,7 +57,9 @@ def _status(report: ExportReport) -> str:
         return "cancelled"
     if report.is_planned:
         return "planned"
-    return "failed" if report.failures else "ok"
+    if report.failures:
+        return "failed"
+    return "partial" if report.left_out else "ok"
 
 
 def without_names(report: ExportReport) -> ExportReport:
@@ -64,12 +70,14 @@ def without_names(report: ExportReport) -> ExportReport:
     def hidden(text: str) -> str:
         for name in names:
             text = text.replace(name, MARK)
+        text = re.sub(r"(?s)(run: ALTER TABLE) .*", rf"\1 {MARK}", text)
         return re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text)
 
     return replace(
         report,
         tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
         notes=tuple(map(hidden, report.notes)),
+        left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),
         damaged=tuple(map(hidden, report.damaged)),
         failures=tuple(replace(each, message=hidden(each.message)) for each in report.failures),
     )
@@ -94,4 +102,6 @@ def print_export(page: Page, report: ExportReport) -> None:
         outcome = f"{format_count(report.rows, 'row')}, {format_size(report.size)} in {took}"
     else:
         outcome = "not whole; --resume goes on with what is finished"
+    if report.left_out:
+        outcome += f"; {format_count(len(report.left_out), 'table')} left out"
     page.line(f"{page.bold(report.to)}: {outcome}, {as_of}")

@@ -204,10 +204,14 @@ def test_a_table_that_is_created_otherwise_is_refused_and_dropped(
     narrow = orders["cols"][1] | {"type": orders["cols"][1]["type"] | {"Flen": 3}}
     changed = orders | {"cols": [orders["cols"][0], narrow, orders["cols"][2]]}
     with in_use(Made(made.repository, [changed, *others]), tmp_path) as (cluster, tidb, sql):
-        refused = restore(made, cluster, sql)
+        refused = restore(made, cluster, sql, "--filter", "shop.orders")
         assert refused.code == 2
         assert "column 'v' is varchar(3)" in refused.stderr
         assert not tidb.tables
+        partial = restore(made, cluster, sql)
+        assert partial.code == 8
+        assert "table shop.orders: is not restored" in partial.stderr
+        assert tidb.tables.keys() == {("shop", "by_id"), ("shop", "passing")}
 
 
 def test_what_cannot_be_asked_for(made: Made, tmp_path: Path) -> None:

@@ -135,7 +135,7 @@ def index(index_id: int, name: str, state: int = PUBLIC, *, is_global: bool = Fa
 
 
 def table_info(table_id: int, name: str, **more: Any) -> Json:
-    """A TableInfo with all fields that a recent TiDB writes, and one of a TiDB yet to come."""
+    """A TableInfo with all fields that a recent TiDB writes, and an unset one of a later TiDB."""
     info: Json = {
         "id": table_id,
         "name": name_of(name),
@@ -178,7 +178,7 @@ def table_info(table_id: int, name: str, **more: Any) -> Json:
         "exchange_partition_info": None,
         "ttl_info": None,
         "revision": 1,
-        "yet_unknown": {"ratio": 0.1, "list": [1, None, True], "big": 18_446_744_073_709_551_615},
+        "yet_unknown": None,
     }
     return info | more
 

@@ -93,8 +93,8 @@ def test_keys() -> None:
     for line in (
         "PRIMARY KEY (`v`) /*T![clustered_index] NONCLUSTERED */,",
         "UNIQUE KEY `u` (`v`) COMMENT 'c' /*T![global_index] GLOBAL */,",
-        "KEY `p` (`v`(3)),",
-        "KEY `i` (`v`) /*!80000 INVISIBLE */ /*!80013 ,\n  KEY `e` ((lower(`v`))) */\n)",
+        "KEY `p` (`v`(3)) /*!80013 ,\n  KEY `e` ((lower(`v`))) */,",
+        "KEY `i` (`v`) /*!80000 INVISIBLE */\n)",
     ):
         assert f"  {line}" in statement
     assert "not yet" not in statement
@@ -149,7 +149,7 @@ def test_partitions() -> None:
     hashed, listed = made | {"type": 2}, made | {"type": 3, "columns": [name_of("id")]}
     assert created(partition=hashed).endswith("PARTITION BY HASH (`id`) PARTITIONS 2")
     assert "PARTITION BY LIST COLUMNS (`id`)" in created(partition=listed)
-    assert "VALUES IN ((1, 'a'), (DEFAULT))" in created(partition=listed)
+    assert "VALUES IN ((1, 'a'), DEFAULT)" in created(partition=listed)
     keyed = made | {"type": 4, "columns": [name_of("id")]}
     assert created(partition=keyed).endswith("PARTITION BY KEY (`id`) PARTITIONS 2")
     assert "PARTITION" not in created(partition=made | {"enable": False})
@@ -182,5 +182,5 @@ def test_what_cannot_be_written_is_told() -> None:
         created(index_info=[columnar])
     with pytest.raises(UsageError, match="type 200"):
         created(cols=[column(1, "id", kind=200)], pk_is_handle=False)
-    with pytest.raises(CorruptionError, match="no TableInfo"):
+    with pytest.raises(CorruptionError, match="not a valid TableInfo"):
         created(cols=[{"id": 1}])

@@ -134,5 +134,5 @@ def test_names_are_found_among_those_of_the_column() -> None:
 
 
 def test_what_fits_no_type_is_told_with_its_column() -> None:
-    with pytest.raises(UsageError, match="column 'v' has had the default 'soon'"):
+    with pytest.raises(UsageError, match="column 'v' was added with the default 'soon'"):
         shown(DATETIME, "soon")

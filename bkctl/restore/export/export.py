@@ -28,7 +28,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.restore.export.destination import Destination, Wide
-from bkctl.restore.export.report import ExportReport, TableCounts
+from bkctl.restore.export.report import ExportReport, LeftOutTable, TableCounts
 from bkctl.restore.export.request import ExportRequest
 from bkctl.restore.export.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.restore.export.schema_files import SchemaFiles
@@ -37,10 +37,12 @@ from bkctl.restore.export.tables import ExportedTable, ExportedTables
 from bkctl.restore.export.task import ExportTask
 from bkctl.storage.base import side_by_side
 from bkctl.tidb.keys import META, META_END, table_of
+from bkctl.tidb.stored_default import describe_read_time, with_read_time
 from bkctl.tidb.values import MOMENTS, WHOLE
 
 _NUMBER = re.compile(r"\.(\d{9})(?:\d{4,})?\.\w+(?:\.\w+)?$")
 _DAMAGED_FILE = f"{DAMAGED}.txt"
+_LEFT_OUT_FILE = "left-out-tables.txt"
 
 
 class _Staying(LocalExecutor):
@@ -101,7 +103,8 @@ def export(
     """
     begun = time.time()
     settings = {**request.settings(), **contents.settings}
-    schemas = SchemaFiles(contents.databases, contents.tables.tables, contents.schemas.policies)
+    supported = [each for each in contents.tables.tables if not each.refusal]
+    schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
     with destination.taken(settings, notify, resumes=request.resume):
         run = _Run(request, contents, destination, listener, is_cancelled)
         result, files = run.until_all_fit(executor, notify)
@@ -154,7 +157,11 @@ class _Run:
         finished = self._destination.keep_finished(contents.ranges, contents.has_plain_keys, wide)
         files = [file for record in finished for file in record.files]
         tables = [
-            replace(each, wide=wide.get(each.model.id, each.wide))
+            replace(
+                each,
+                model=with_read_time(each.model, contents.end_ts),
+                wide=wide.get(each.model.id, each.wide),
+            )
             for each in contents.tables.tables
         ]
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
@@ -247,10 +254,21 @@ def _report(
         end_ts=contents.end_ts,
         file_format=request.file_format,
         tables=tuple(counts),
-        notes=(*contents.notes, *_computed(request, contents)),
+        notes=(*contents.notes, *_computed(request, contents), *_table_notes(contents)),
         backups=contents.backups,
         minority=contents.minority,
+        left_out=tuple(
+            LeftOutTable(each.database, each.name, each.refusal)
+            for each in contents.tables.tables
+            if each.refusal
+        ),
     )
+
+
+def _table_notes(contents: Contents) -> Iterator[str]:
+    for table in contents.tables.tables:
+        for note in (*table.notes, *describe_read_time(table.model, contents.end_ts)):
+            yield f"table {table.shown_name}: {note}"
 
 
 def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
@@ -280,6 +298,9 @@ def _finish(
     if damaged:
         destination.write(_DAMAGED_FILE, "".join(f"{line}\n" for line in damaged))
         named.append(_DAMAGED_FILE)
+    if report.left_out:
+        destination.write(_LEFT_OUT_FILE, "".join(f"{each}\n" for each in report.left_out))
+        named.append(_LEFT_OUT_FILE)
     pairs = contents.tables.pairs
     if pairs is not None and any(file.cf == pairs.stem for file in files):
         schemas.add_pairs(pairs)

@@ -17,11 +17,23 @@ class TableCounts(Struct, frozen=True):
     size: int = 0
 
 
+class LeftOutTable(Struct, frozen=True):
+    """A table, view or sequence that bkctl cannot export, and the reason."""
+
+    database: str
+    table: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"table {self.database}.{self.table} is not exported: {self.reason}"
+
+
 class ExportReport(Struct, frozen=True):
     """An export, or with `is_planned` what one would be; `failures` are why it is not whole.
 
     `notes` are what people should know of it; `damaged` are rows that were left out, and why.
-    `backups` are those that it is of, none where stores were read.
+    `backups` are those that it is of, none where stores were read. The tables in `left_out`
+    have no files; they do not keep the export of the others from being completed.
     """
 
     to: str
@@ -36,6 +48,7 @@ class ExportReport(Struct, frozen=True):
     is_planned: bool = False
     is_cancelled: bool = False
     seconds: float = 0.0
+    left_out: tuple[LeftOutTable, ...] = ()
 
     @property
     def is_whole(self) -> bool:

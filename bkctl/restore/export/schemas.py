@@ -30,7 +30,8 @@ class Schemas(Struct, frozen=True):
 def read_schemas(schemas: SchemaReader) -> Schemas:
     """Those that are among the keys; raises CorruptionError for what is none."""
     schemas.read_counters()
-    tables, policies = tuple(schemas.all_tables()), tuple(schemas.policies())
+    tables = tuple(schemas.all_tables(keep_unreadable=True))
+    policies = tuple(schemas.policies())
     return Schemas(schemas.databases, tables, policies, schemas.as_br_has_it)
 
 

@@ -15,9 +15,12 @@ from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
 from bkctl.restore.export import pairs
 from bkctl.restore.export.names import stem
 from bkctl.restore.export.schemas import Schemas
+from bkctl.tidb.check_names import with_unique_check_names
+from bkctl.tidb.create_table import constraint_of, quoted
 from bkctl.tidb.keys import TablePart, table_prefix
-from bkctl.tidb.model import PUBLIC, Name, Table, read_model
-from bkctl.tidb.schemas import DatabaseInfo, Document, TableInfo
+from bkctl.tidb.model import PUBLIC, Name, Table
+from bkctl.tidb.schemas import DatabaseInfo, TableInfo
+from bkctl.tidb.support import UnsupportedTableError, describe_unset_options, read_supported_model
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.table_rows import data_columns
 
@@ -35,7 +38,9 @@ of DDL jobs, which may be large."""
 class ExportedTable(Struct, frozen=True):
     """A table, and the ids that its rows' keys have: its own, or its partitions'.
 
-    `wide` are the ids of columns whose values need it (`bkctl.restore.export.arrays`).
+    `wide` are the ids of columns whose values need it (`bkctl.restore.export.arrays`). `notes`
+    say how its exported definition differs from the original. If `refusal` is set, the table is
+    left out for that reason; it then has no ids, and its model is empty.
     """
 
     database: str
@@ -43,6 +48,8 @@ class ExportedTable(Struct, frozen=True):
     model: Table
     ids: tuple[int, ...]
     wide: frozenset[int] = frozenset()
+    notes: tuple[str, ...] = ()
+    refusal: str = ""
 
     @property
     def is_computed(self) -> bool:
@@ -105,30 +112,48 @@ def chosen_tables(
 ) -> Iterator[tuple[TableInfo, ExportedTable]]:
     """The tables that are wanted, by default all but TiDB's own; views and sequences, too.
 
-    Raises UsageError where there is none that a filter takes, CorruptionError for schemas that are
-    none.
+    A table that bkctl cannot export is yielded with its `refusal`. Raises UsageError if the filter
+    selects no table.
     """
     count = 0
+    check_names: dict[int, set[str]] = {}
     for info in schemas.tables:
-        if wanted is None:
-            is_wanted = not info.database.is_system
-        else:
-            is_wanted = wanted.takes(info.database.name, info.name)
-        if is_wanted:
+        if not info.database.is_system if wanted is None else info.matches(wanted):
             count += 1
-            document = schemas.document_of(info)
-            if document.get("state") == PUBLIC:  # else it is being made or dropped
-                yield info, _exported(info, document)
+            try:
+                model = read_supported_model(info, schemas.document_of)
+            except UnsupportedTableError as e:
+                empty = Table(info.id, Name(info.name))
+                yield info, ExportedTable(info.database.name, info.name, empty, (), refusal=str(e))
+                continue
+            if info.document.get("state") == PUBLIC:  # else it is being created or dropped
+                yield info, _exported(info, model, check_names.setdefault(info.database.id, set()))
     if wanted is not None and not count:
         raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
 
 
-def _exported(info: TableInfo, document: Document) -> ExportedTable:
-    model = read_model(document, info.full_name)
+def _exported(info: TableInfo, model: Table, check_names: set[str]) -> ExportedTable:
+    """Return a table as it is exported, and add its CHECK constraints to `check_names`."""
     ids = tuple(each.id for each in model.partitions) or (model.id,)
     if model.view is not None or model.sequence is not None:
         ids = ()
-    return ExportedTable(info.database.name, info.name, model, ids)
+    model, renamed = with_unique_check_names(model, info.name, check_names)
+    check_names.update(each.name.folded for each in model.constraints)
+    notes = (*_describe_changes(info, model), *renamed, *describe_unset_options(info.document))
+    model = replace(model, fk_info=[each for each in model.foreign_keys if each.is_enforced])
+    return ExportedTable(info.database.name, info.name, model, ids, notes=notes)
+
+
+def _describe_changes(info: TableInfo, model: Table) -> Iterator[str]:
+    """Yield a note for each part of a definition that loading the export does not recreate."""
+    name = quoted(info.database.name, info.name)
+    for key in model.foreign_keys:
+        if not key.is_enforced:
+            parent = quoted(key.database.text or info.database.name, key.table.text)
+            yield (
+                f"foreign key {key.name.text!a} is left out, because TiDB never enforced it; to "
+                f"enforce it, run: ALTER TABLE {name} ADD {constraint_of(key, parent)}"
+            )
 
 
 def pairs_as_table(

@@ -1,0 +1,86 @@
+"""Makes sure that a restored table or sequence does not allocate an ID that was used before.
+
+CREATE TABLE sets most counters. It cannot set an AUTO_INCREMENT value of 2^63 or more, or the row
+ID counter of a table with AUTO_ID_CACHE=1. An archive of br can also have a counter that is lower
+than the IDs in the rows, if the table was renamed into another database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from bkctl.tidb.counters import MAX_SIGNED, MAX_UNSIGNED
+from bkctl.tidb.create_table import quoted
+from bkctl.tidb.model import UNSIGNED, Table
+from bkctl.tidb.sequences import last_value
+from bkctl.tikv.sql import SqlClient
+
+
+def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
+    """Return `table` with its counters raised above the IDs in the loaded table `name`."""
+    column = table.auto_increment_column
+    limit = MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
+
+    def next_after(expression: str, at_least: int) -> int:
+        found = sql.rows(f"SELECT MAX({expression}) FROM {name}")
+        highest = found[0][0] if found else None
+        return at_least if highest is None else max(at_least, min(int(highest) + 1, limit))
+
+    if column is not None:
+        next_id = next_after(quoted(column.name.text), table.auto_inc_id)
+        table = replace(table, auto_inc_id=next_id)
+    # With shard bits, the highest row ID says nothing about the counter.
+    if not table.is_clustered and not table.max_shard_row_id_bits:
+        field = "auto_inc_id_extra" if table.auto_inc_id_extra else "auto_inc_id"
+        table = replace(table, **{field: next_after("_tidb_rowid", getattr(table, field))})
+    return table
+
+
+def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:
+    """Raise the counters of the table `name` from those of `created` to those of `wanted`."""
+    next_id, next_row_id = _next_ids(wanted)
+    created_id, created_row_id = _next_ids(created)
+    if created.auto_inc_id_extra:
+        if next_row_id > created_row_id:
+            _raise_row_ids(sql, name, next_row_id)
+    else:
+        next_id, created_id = max(next_id, next_row_id), max(created_id, created_row_id)
+    if next_id > created_id:
+        sql.rows(f"ALTER TABLE {name} AUTO_INCREMENT={next_id}")
+
+
+def find_low_counters(wanted: Table, found: Table) -> Iterator[str]:
+    """Yield a description of each counter of `found` that has not reached that of `wanted`."""
+    if wanted.sequence is not None:
+        last, found_last = last_value(wanted), last_value(found)
+        if found_last < last if wanted.sequence.increment > 0 else found_last > last:
+            yield f"the sequence would continue after {found_last} instead of {last}"
+        return
+    for what, needed, actual in zip(
+        ("AUTO_INCREMENT value", "row ID", "AUTO_RANDOM value"),
+        (*_next_ids(wanted), wanted.auto_rand_id),
+        (*_next_ids(found), found.auto_rand_id),
+        strict=True,
+    ):
+        if max(actual, 1) < needed:
+            yield f"its next {what} would be {actual} instead of {needed}"
+
+
+def _next_ids(table: Table) -> tuple[int, int]:
+    """Return the next AUTO_INCREMENT value and the next row ID; each is 1 if it is not used."""
+    next_id = table.auto_inc_id if table.auto_increment_column is not None else 1
+    next_row_id = 1 if table.is_clustered else table.auto_inc_id_extra or table.auto_inc_id
+    return next_id, next_row_id
+
+
+def _raise_row_ids(sql: SqlClient, name: str, next_row_id: int) -> None:
+    """Raise a separate row ID counter, which follows any written row ID, even after a rollback."""
+    sql.rows("SET SESSION tidb_opt_write_row_id = 1")
+    sql.rows("BEGIN")
+    try:
+        sql.rows(f"INSERT IGNORE INTO {name} (_tidb_rowid) VALUES ({next_row_id - 1})")
+    finally:
+        sql.rows("ROLLBACK")
+        sql.rows("SET SESSION tidb_opt_write_row_id = 0")

@@ -1,0 +1,49 @@
+"""The sizes of tables, as far as the file list of a backup shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.restore.plan import RestorePlan
+from bkctl.tidb.keys import TablePart, part_of, table_prefix
+
+
+class TableSize(Struct, frozen=True):
+    """Rows, and the bytes of all keys and values, those of indexes too."""
+
+    rows: int
+    size: int
+
+
+class KnownSizes:
+    """Sums up the files of a plan, table by table, where each is of one part of one table."""
+
+    def __init__(self, plan: RestorePlan) -> None:
+        self._parts: dict[int, list[tuple[TablePart, int, int]]] = {}
+        others: list[KeyRange] = []
+        for planned in plan.files:
+            file = planned.file
+            part = part_of(file.start_key)
+            if part is None or not file.end_key.startswith(part.prefix):
+                others.append(file.keys)
+            else:
+                found = (part, file.total_kvs, file.total_bytes)
+                self._parts.setdefault(part.table_id, []).append(found)
+        # What a later backup has of a table may be in place of an older one's.
+        self._is_known = len(plan.chain) == 1
+        self._others = KeySet.of(others)
+
+    def of(self, physical_ids: Iterable[int]) -> TableSize | None:
+        """The size of a table, by the ids of its keys; None where it is not known."""
+        rows = size = 0
+        for table_id in physical_ids:
+            keys = KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
+            if not self._is_known or self._others.within(keys):
+                return None
+            for part, kvs, nbytes in self._parts.get(table_id, ()):
+                rows += kvs if part.index_id is None else 0
+                size += nbytes
+        return TableSize(rows, size)

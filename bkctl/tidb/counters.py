@@ -1,0 +1,103 @@
+"""The ID counters of tables and sequences, and the form in which a br archive records them.
+
+TiDB stores the last allocated value as a signed 64-bit integer, also for unsigned columns. An
+archive records the next value in the same form. A TableInfo from `with_counters` has these fields:
+
+    auto_inc_id          the next AUTO_INCREMENT value and row ID; of a sequence, its last value + 1
+    auto_inc_id_extra    the next row ID, if AUTO_ID_CACHE=1 gives AUTO_INCREMENT its own counter
+    auto_rand_id         the next incremental part of an AUTO_RANDOM value
+    sequence_round       how often a CYCLE sequence has started over; br does not record this
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+ROW_ID, INCREMENT_ID, RANDOM_ID = b"TID", b"IID", b"TARID"
+SEQUENCE_VALUE, SEQUENCE_ROUND = b"SID", b"SequenceCycle"
+KINDS = frozenset({ROW_ID, INCREMENT_ID, RANDOM_ID, SEQUENCE_VALUE, SEQUENCE_ROUND})
+
+MAX_SIGNED, MAX_UNSIGNED = (1 << 63) - 1, (1 << 64) - 1
+
+_UNSIGNED, _AUTO_INCREMENT = 32, 512
+_SEPARATE_VERSION = 5
+
+Counters = Mapping[bytes, Sequence[int]]
+"""The stored values of one table's counters by kind, with one value for each database that has one.
+
+RENAME TABLE into another database leaves a copy in the old database. Which copy TiDB continues to
+use depends on its version and on AUTO_ID_CACHE, so the copy that has advanced furthest is used.
+"""
+
+
+def with_counters(document: Mapping[str, object], counters: Counters) -> dict[str, object]:
+    """Return a copy of a TableInfo with the next values of its counters."""
+    result = {**document, "auto_inc_id": 1}
+    flags = _auto_increment_flags(document)
+    is_unsigned = bool(flags & _UNSIGNED)
+    has_row_ids = not document.get("pk_is_handle") and not document.get("is_common_handle")
+    sequence = document.get("sequence")
+    if isinstance(sequence, dict):
+        increment = sequence.get("sequence_increment")
+        furthest = min if isinstance(increment, int) and increment < 0 else max
+        last = furthest(counters.get(SEQUENCE_VALUE, ()), default=0)
+        result["auto_inc_id"] = min(last + 1, MAX_SIGNED)
+        if sequence.get("sequence_cycle"):
+            result["sequence_round"] = max(counters.get(SEQUENCE_ROUND, ()), default=0)
+    elif document.get("view") is None and (has_row_ids or flags):
+        result["auto_inc_id"] = _next_value(counters.get(ROW_ID, ()), is_unsigned)
+        if _has_separate_counters(document):
+            result["auto_inc_id_extra"] = result["auto_inc_id"]
+            result["auto_inc_id"] = _next_value(counters.get(INCREMENT_ID, ()), is_unsigned)
+    if document.get("auto_random_bits"):
+        result["auto_rand_id"] = _next_value(counters.get(RANDOM_ID, ()), is_unsigned=False)
+    return result
+
+
+def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
+    """Return the TableInfo to write into an archive, and the SQL that `br restore` leaves undone.
+
+    TiDB ignores an `auto_inc_id` of 2^63 or more when it creates a table, because the value is
+    negative in its stored form. It applies `auto_inc_id_extra` whatever the sign, and that field
+    sets the same counter unless the table has AUTO_ID_CACHE=1. For such a table the second result
+    is the table option to set after the restore; otherwise it is empty.
+    """
+    result, stored = dict(document), document.get("auto_inc_id")
+    if not isinstance(stored, int) or stored >= 0 or document.get("sequence") is not None:
+        return result, ""
+    if _has_separate_counters(document):
+        return result, f"AUTO_INCREMENT={decode_next_value(stored, is_unsigned=True)}"
+    return result | {"auto_inc_id_extra": stored}, ""
+
+
+def decode_next_value(stored: int, is_unsigned: bool) -> int:
+    """Return the next value of a counter that an archive records as a signed 64-bit integer."""
+    if is_unsigned:
+        return stored & MAX_UNSIGNED
+    # br lets an exhausted counter overflow.
+    return MAX_SIGNED if stored == -MAX_SIGNED - 1 else min(stored, MAX_SIGNED)
+
+
+def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
+    """Return the value after the furthest copy; an exhausted counter stays at its limit."""
+    if not is_unsigned:
+        return min(max((0, *stored)) + 1, MAX_SIGNED)
+    value = min(max((each & MAX_UNSIGNED for each in stored), default=0) + 1, MAX_UNSIGNED)
+    return value - (1 << 64) if value > MAX_SIGNED else value
+
+
+def _has_separate_counters(document: Mapping[str, object]) -> bool:
+    version = document.get("version")
+    is_recent = isinstance(version, int) and version >= _SEPARATE_VERSION
+    return is_recent and document.get("auto_id_cache") == 1
+
+
+def _auto_increment_flags(document: Mapping[str, object]) -> int:
+    """Return the flags of the AUTO_INCREMENT column, or 0 if the table has none."""
+    columns = document.get("cols")
+    for column in columns if isinstance(columns, list) else ():
+        field_type = column.get("type") if isinstance(column, dict) else None
+        flags = field_type.get("Flag") if isinstance(field_type, dict) else None
+        if isinstance(flags, int) and flags & _AUTO_INCREMENT:
+            return flags
+    return 0
