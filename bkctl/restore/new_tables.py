@@ -17,6 +17,7 @@ from bkctl.tidb.create_table import (
     add_foreign_key,
     create_database,
     create_statement,
+    default_statements,
     index_definition,
     quoted,
 )
@@ -172,6 +173,8 @@ class NewTables:
             self._sql.rows(create_statement(table, name))
             self.notes[each.new_name] += notes
         self._made[each.new_name] = f"DROP TABLE {name}"
+        for statement in default_statements(each.table, name):
+            self._sql.rows(statement)
 
     def rebuild_index(self, each: ChosenTable, index: Index) -> None:
         """Have TiDB build an index from the loaded rows; raise StatementRejectedError."""

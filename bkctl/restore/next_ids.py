@@ -8,14 +8,15 @@ than the IDs in the rows, if the table was renamed into another database.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from bkctl.tidb.counters import MAX_SIGNED, MAX_UNSIGNED
 from bkctl.tidb.create_table import quoted
-from bkctl.tidb.model import UNSIGNED, Table
+from bkctl.tidb.model import AUTO_INCREMENT, UNSIGNED, Table
 from bkctl.tidb.sequences import last_value
-from bkctl.tikv.sql import SqlClient
+from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
@@ -39,12 +40,15 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
 
 
 def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:
-    """Raise the counters of the table `name` from those of `created` to those of `wanted`."""
+    """Raise the counters of the table `name` from those of `created` to those of `wanted`.
+
+    The caller has to read the counters back and check them with `find_low_counters`.
+    """
     next_id, next_row_id = _next_ids(wanted)
     created_id, created_row_id = _next_ids(created)
     if created.auto_inc_id_extra:
         if next_row_id > created_row_id:
-            _raise_row_ids(sql, name, next_row_id)
+            _raise_row_ids(sql, name, created, next_row_id)
     else:
         next_id, created_id = max(next_id, next_row_id), max(created_id, created_row_id)
     if next_id > created_id:
@@ -75,12 +79,22 @@ def _next_ids(table: Table) -> tuple[int, int]:
     return next_id, next_row_id
 
 
-def _raise_row_ids(sql: SqlClient, name: str, next_row_id: int) -> None:
+def _raise_row_ids(sql: SqlClient, name: str, table: Table, next_row_id: int) -> None:
     """Raise a separate row ID counter, which follows any written row ID, even after a rollback."""
+    # Explicit values keep the insert from using up an AUTO_INCREMENT value or a sequence's value.
+    values = {
+        quoted(each.name.text): "1" if each.has(AUTO_INCREMENT) else "NULL"
+        for each in table.columns
+        if each.has(AUTO_INCREMENT) or each.default_is_expr
+    }
+    values["_tidb_rowid"] = str(next_row_id - 1)
+    insert = (
+        f"INSERT IGNORE INTO {name} ({', '.join(values)}) VALUES ({', '.join(values.values())})"
+    )
     sql.rows("SET SESSION tidb_opt_write_row_id = 1")
     sql.rows("BEGIN")
-    try:
-        sql.rows(f"INSERT IGNORE INTO {name} (_tidb_rowid) VALUES ({next_row_id - 1})")
-    finally:
-        sql.rows("ROLLBACK")
-        sql.rows("SET SESSION tidb_opt_write_row_id = 0")
+    # TiDB raises the counter before it builds the index entries, which may reject this row.
+    with suppress(StatementRejectedError):
+        sql.rows(insert)
+    sql.rows("ROLLBACK")
+    sql.rows("SET SESSION tidb_opt_write_row_id = 0")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.errors import UsageError
 from bkctl.tidb.model import (
@@ -20,6 +20,7 @@ from bkctl.tidb.model import (
     NO_DEFAULT,
     NOT_NULL,
     ON_UPDATE_NOW,
+    PRIMARY,
     UNSIGNED,
     ZEROFILL,
     Column,
@@ -91,6 +92,9 @@ _UNITS = (
 _ALGORITHMS = ("UNDEFINED", "MERGE", "TEMPTABLE")
 _SECURITIES = ("DEFINER", "INVOKER")
 _GLOBAL_TEMPORARY = 1
+_ZERO_TIME = "0000-00-00 00:00:00"
+_BLOB, _LONG_BLOB = 252, 251
+_TOKEN = re.compile(r"`[^`]*`|'(?:[^'\\]|\\.)*'|[()]", re.DOTALL)
 _ONLY_IN_MYSQL = re.compile("_0900_|gb18030")
 _ESCAPED = str.maketrans({"\\": "\\\\", "'": "''", "\0": "\\0", "\n": "\\n", "\r": "\\r"})
 
@@ -161,6 +165,17 @@ def create_statement(table: Table, name: str, foreign_keys: Iterable[str] = ()) 
     return f"CREATE {kind} {name} (\n{lines}\n) ENGINE={engine}{_options(table)}{parted}"
 
 
+def default_statements(table: Table, name: str) -> Iterator[str]:
+    """Yield an ALTER TABLE statement for each nullable column whose default was dropped.
+
+    CREATE TABLE cannot express this: it gives such a column the default NULL.
+    """
+    for column in table.columns if table.view is None else ():
+        is_computed = column.generated_expr_string or column.has(AUTO_INCREMENT)
+        if column.has(NO_DEFAULT) and not column.has(NOT_NULL) and not is_computed:
+            yield f"ALTER TABLE {name} ALTER COLUMN {quoted(column.name.text)} DROP DEFAULT"
+
+
 def add_foreign_key(foreign_key: ForeignKey, name: str, to: str) -> str:
     """ALTER TABLE for a foreign key of the table `name` to the table `to`, both quoted."""
     return f"ALTER TABLE {name} ADD {constraint_of(foreign_key, to)}"
@@ -214,8 +229,10 @@ def _column(table: Table, column: Column) -> str:
     if column.generated_expr_string:
         kind = "STORED" if column.generated_stored else "VIRTUAL"
         words.append(f"GENERATED ALWAYS AS ({column.generated_expr_string}) {kind}")
+    # With an explicit NOT NULL, TiDB ignores the default '' of a TEXT column in the primary key.
+    keeps_default = column.type.kind in (_BLOB, _LONG_BLOB) and _default(column) == "DEFAULT ''"
     if column.has(NOT_NULL):
-        words.append("NOT NULL")
+        words.append("" if keeps_default and column.has(PRIMARY) else "NOT NULL")
     elif column.type.kind == _TIMESTAMP:
         words.append("NULL")
     if column.has(AUTO_INCREMENT):
@@ -300,6 +317,11 @@ def _default(column: Column) -> str:
         # Older versions of TiDB have no parentheses here, and MySQL has no sequences.
         clause = f"DEFAULT {text}"
         return " ".join(dict.fromkeys(conditional(each, clause) for each in ("T!", "M!100303")))
+    if text == _ZERO_TIME and kind in (_TIMESTAMP, _DATETIME) and column.type.decimals > 0:
+        return "DEFAULT 0"  # TiDB would store the quoted form with fractional digits.
+    if kind in _BINARY_NAMES and column.type.charset == "binary" and column.type.length >= 0:
+        # TiDB's metadata has three bytes for each byte that is not UTF-8, which may be too many.
+        text = text.encode()[: column.type.length].decode(errors="ignore")
     return f"DEFAULT {text_of(text)}"
 
 
@@ -396,7 +418,7 @@ def _partition(partition: Partition) -> str:
     elif columns:
         by = f"{how} COLUMNS ({columns})"
     else:
-        by = f"{how} ({partition.expr})"
+        by = f"{how} ({_without_outer_parentheses(partition.expr)})"
     numbered = [f"p{number}" for number in range(len(definitions))]
     is_numbered = numbered == [each.name.text for each in definitions]
     has_more = any(each.comment or each.policy for each in definitions)
@@ -404,6 +426,16 @@ def _partition(partition: Partition) -> str:
         return f"\nPARTITION BY {by} PARTITIONS {len(definitions)}"
     parts = ",\n ".join(_definition(partition.type, each) for each in definitions)
     return f"\nPARTITION BY {by}\n({parts})"
+
+
+def _without_outer_parentheses(expression: str) -> str:
+    """Remove the pair that TiDB puts around an operation each time it stores the expression."""
+    depth = 0
+    for token in _TOKEN.finditer(expression) if expression.startswith("(") else ():
+        depth += {"(": 1, ")": -1}.get(token[0], 0)
+        if not depth:
+            return expression[1:-1] if token.end() == len(expression) else expression
+    return expression
 
 
 def _definition(kind: int, each: PartitionDefinition) -> str:

@@ -9,7 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bkctl.tidb.create_table import type_of
-from bkctl.tidb.model import AUTO_INCREMENT, NOT_NULL, ON_UPDATE_NOW, PRIMARY, Column, Index, Table
+from bkctl.tidb.model import (
+    AUTO_INCREMENT,
+    NO_DEFAULT,
+    NOT_NULL,
+    ON_UPDATE_NOW,
+    PRIMARY,
+    Column,
+    Index,
+    Table,
+)
 
 _TOLD_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
 _OPTIONS = {
@@ -56,8 +65,7 @@ def losses(old: Table, new: Table) -> Iterator[str]:
         if getattr(old, attribute) != getattr(new, attribute):
             yield name
     for column, made in zip(_shown_columns(old), _shown_columns(new), strict=True):
-        kept = (column.default, column.comment, column.type.flags & _TOLD_FLAGS)
-        if kept != (made.default, made.comment, made.type.flags & _TOLD_FLAGS):
+        if _column_options(column) != _column_options(made):
             yield f"the default, comment or ON UPDATE of column {column.name.text!a}"
     for index in old.indexes:
         found = same_index(index, new)
@@ -70,6 +78,11 @@ def losses(old: Table, new: Table) -> Iterator[str]:
 def same_index(index: Index, table: Table) -> Index | None:
     """The index of a table that is called as another one's."""
     return next((e for e in table.indexes if e.name.folded == index.name.folded), None)
+
+
+def _column_options(column: Column) -> tuple[object, ...]:
+    default = None if column.has(NO_DEFAULT) else column.default
+    return default, column.comment, column.type.flags & _TOLD_FLAGS
 
 
 def _shown_columns(table: Table) -> list[Column]:

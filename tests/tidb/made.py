@@ -191,6 +191,13 @@ def partitioned(ids: list[int]) -> Json:
     return {"type": 1, "expr": "`id`", "columns": [], "enable": True, "definitions": definitions}
 
 
+def sequence_info(**more: Any) -> Json:
+    """Return a SequenceInfo; the arguments are its fields without the prefix `sequence_`."""
+    fields = {"start": 1, "min_value": 1, "max_value": 100, "increment": 1, "cache_value": 0}
+    fields |= {"cache": False, "cycle": False, **more}
+    return {f"sequence_{name}": value for name, value in fields.items()}
+
+
 @dataclass
 class Moment:
     """What there was from a timestamp on: pairs, and TableInfos by the names of their tables."""

@@ -16,7 +16,7 @@ from bkctl.restore.export import pairs
 from bkctl.restore.export.names import stem
 from bkctl.restore.export.schemas import Schemas
 from bkctl.tidb.check_names import with_unique_check_names
-from bkctl.tidb.create_table import constraint_of, quoted
+from bkctl.tidb.create_table import constraint_of, default_statements, quoted
 from bkctl.tidb.keys import TablePart, table_prefix
 from bkctl.tidb.model import PUBLIC, Name, Table
 from bkctl.tidb.schemas import DatabaseInfo, TableInfo
@@ -154,6 +154,8 @@ def _describe_changes(info: TableInfo, model: Table) -> Iterator[str]:
                 f"foreign key {key.name.text!a} is left out, because TiDB never enforced it; to "
                 f"enforce it, run: ALTER TABLE {name} ADD {constraint_of(key, parent)}"
             )
+    for statement in default_statements(model, name):
+        yield f"CREATE TABLE cannot express a column's default; after loading, run: {statement}"
 
 
 def pairs_as_table(
