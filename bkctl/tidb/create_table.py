@@ -319,7 +319,7 @@ def _default(column: Column) -> str:
         return " ".join(dict.fromkeys(conditional(each, clause) for each in ("T!", "M!100303")))
     if text == _ZERO_TIME and kind in (_TIMESTAMP, _DATETIME) and column.type.decimals > 0:
         return "DEFAULT 0"  # TiDB would store the quoted form with fractional digits.
-    if kind in _BINARY_NAMES and column.type.charset == "binary" and column.type.length >= 0:
+    if "\ufffd" in text and column.type.charset == "binary" and column.type.length >= 0:
         # TiDB's metadata has three bytes for each byte that is not UTF-8, which may be too many.
         text = text.encode()[: column.type.length].decode(errors="ignore")
     return f"DEFAULT {text_of(text)}"

@@ -137,6 +137,13 @@ class Partition(Struct, frozen=True):
     enable: bool = False
     is_empty_columns: bool = False
     definitions: list[PartitionDefinition] | None = None
+    adding_definitions: list[PartitionDefinition] | None = None
+    dropping_definitions: list[PartitionDefinition] | None = None
+
+    @property
+    def is_changing(self) -> bool:
+        """Return whether partitions are being added, dropped, truncated or reorganized."""
+        return bool(self.adding_definitions or self.dropping_definitions)
 
 
 class ForeignKey(Struct, frozen=True):

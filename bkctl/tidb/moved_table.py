@@ -8,7 +8,8 @@ A global index of version 1 has the partition ID in its keys as well as in its v
     t | table id | _i | index id | values | 7E partition id | handle
 
 New partition IDs can sort in another order than the old ones, and the target can use another
-version than the source. Such an index is not moved; TiDB rebuilds it from the restored rows.
+version than the source. Such an index is not moved; TiDB rebuilds it from the restored rows. So is
+a global index of a table whose partitions were being changed: it can refer to other partitions.
 """
 
 from __future__ import annotations
@@ -65,13 +66,14 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
 
 def indexes_to_rebuild(old: Table, new: Table) -> list[Index]:
     """Return the indexes of `old` that `moved_parts` leaves out and TiDB has to build."""
-    return [index for index in old.indexes if _needs_rebuild(index, same_index(index, new))]
+    return [index for index in old.indexes if _needs_rebuild(old, index, same_index(index, new))]
 
 
-def _needs_rebuild(index: Index, other: Index | None) -> bool:
+def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
     if other is None or not index.is_global:
         return False
-    return bool(index.global_index_version or other.global_index_version)
+    is_changing = old.partition is not None and old.partition.is_changing
+    return is_changing or bool(index.global_index_version or other.global_index_version)
 
 
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
@@ -79,7 +81,7 @@ def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
     for index in old.indexes:
         other = same_index(index, new)
         is_handle = index.is_primary and old.is_clustered
-        if other is not None and not is_handle and not _needs_rebuild(index, other):
+        if other is not None and not is_handle and not _needs_rebuild(old, index, other):
             yield index, other
 
 

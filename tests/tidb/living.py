@@ -35,6 +35,10 @@ class LivingTidb:
         self.tables: dict[tuple[str, str], Json] = {}
         self.problem = ""
         self.is_user_super = True
+        self.enforces_foreign_keys = True
+        self.ignores_restart = False
+        self.check_names: list[str] = []
+        self.highest_id: int | None = None
 
     def answer(self, statement: str) -> Rows:
         """What TiDB would give."""
@@ -47,23 +51,52 @@ class LivingTidb:
             return [*self.tables]
         if statement == "SHOW DATABASES":
             return [(name,) for name in self._databases]
+        if "tidb_enable_foreign_key" in statement:
+            return [("tidb_enable_foreign_key", "ON" if self.enforces_foreign_keys else "OFF")]
+        if "information_schema.check_constraints" in statement:
+            return [(name,) for name in self.check_names]
+        if statement.startswith("SELECT MAX("):
+            return [(self.highest_id,)]
+        if statement.startswith("SELECT COUNT(*)"):
+            return [(self._count(self.tables[names[0]]),)]
+        self._change(statement, names)
+        return []
+
+    def _change(self, statement: str, names: Sequence[tuple[str, str]]) -> None:
+        counter = re.search(r" AUTO_INCREMENT=(\d+)", statement)
         if statement.startswith("CREATE DATABASE"):
             self._create_database(statement.split("`")[1])
         elif statement.startswith(("CREATE TABLE", "CREATE GLOBAL TEMPORARY TABLE")):
             self._check_engine(statement)
+            if any(f"CONSTRAINT `{name}` CHECK" in statement for name in self.check_names):
+                raise SqlProblem(3822, "Duplicate check constraint name")
             self._create_table(*names[0])
-            if begins := re.search(r" AUTO_INCREMENT=(\d+)", statement):
-                info = self.tables[names[0]]
-                counter = meta_key(self._hash_of(names[0][0]), b"TID:%d" % info["id"])
-                self._put(counter, int(begins[1]) - 1)
+            if counter and int(counter[1]) < 1 << 63:  # TiDB ignores higher values here.
+                self._set_counter(names[0], b"TID", int(counter[1]) - 1)
+        elif statement.startswith("ALTER TABLE") and counter:
+            last = int(counter[1]) - 1
+            self._set_counter(names[0], b"TID", last - (1 << 64) if last >> 63 else last)
+        elif statement.startswith("CREATE SEQUENCE"):
+            self._create_table(*names[0])
+            self._restart(names[0], self.tables[names[0]]["sequence"]["sequence_start"])
+        elif statement.startswith("ALTER SEQUENCE") and not self.ignores_restart:
+            self._restart(names[0], int(statement.split()[-1]))
+        elif statement.startswith("CREATE ALGORITHM"):
+            if missing := [name for name in names[1:] if name not in self.tables]:
+                raise SqlProblem(1146, f"Table '{'.'.join(missing[0])}' doesn't exist")
         elif statement.startswith("RENAME TABLE"):
             for old, new in zip(names[::2], names[1::2], strict=True):
                 self._write(new[0], self.tables.pop(old) | {"name": name_of(new[1])})
-        elif statement.startswith("DROP TABLE"):
+        elif statement.startswith(("DROP TABLE", "DROP SEQUENCE")):
             self._forget(*names[0])
-        elif statement.startswith("SELECT COUNT(*)"):
-            return [(self._count(self.tables[names[0]]),)]
-        return []
+
+    def _restart(self, name: tuple[str, str], value: int) -> None:
+        is_ascending = self.tables[name]["sequence"]["sequence_increment"] > 0
+        self._set_counter(name, b"SID", value - 1 if is_ascending else value + 1)
+
+    def _set_counter(self, name: tuple[str, str], kind: bytes, value: int) -> None:
+        field = b"%s:%d" % (kind, self.tables[name]["id"])
+        self._put(meta_key(self._hash_of(name[0]), field), value)
 
     def _check_engine(self, statement: str) -> None:
         if statement.startswith("CREATE GLOBAL") and "ENGINE=InnoDB" in statement:

@@ -8,9 +8,16 @@ from typing import Any
 import pytest
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.tidb.create_table import add_foreign_key, create_database, create_statement, quoted
+from bkctl.tidb.create_table import (
+    add_foreign_key,
+    create_database,
+    create_statement,
+    default_statements,
+    quoted,
+)
 from bkctl.tidb.model import read_model
 from tests.tidb.made import Json, column, index, name_of, partitioned, table_info
+from tests.tidb.random_ddl import TTL_UNITS
 
 
 def created(**more: Any) -> str:
@@ -44,6 +51,13 @@ def kind(number: int, **more: Any) -> Json:
             "varbinary(9) DEFAULT 'CURRENT_TIMESTAMP'",
         ),
         ({"type": kind(10), "default": "CURRENT_DATE"}, "date DEFAULT (CURRENT_DATE)"),
+        ({"type": kind(12), "default": "CURRENT_DATE"}, "datetime DEFAULT (CURRENT_DATE)"),
+        ({"type": kind(7), "default": "CURRENT_DATE"}, "timestamp NULL DEFAULT (CURRENT_DATE)"),
+        ({"type": kind(10), "default": "CURRENT_TIMESTAMP"}, "date DEFAULT CURRENT_TIMESTAMP"),
+        ({"type": kind(12, Decimal=3), "default": "0000-00-00 00:00:00"}, "datetime(3) DEFAULT 0"),
+        ({"type": kind(5, Flen=9, Decimal=0)}, "double(9,0) DEFAULT NULL"),
+        ({"type": kind(254, Flen=4), "default": "\ufffd\0\0\0"}, "binary(4) DEFAULT '\ufffd\\0'"),
+        ({"type": kind(252, Flag=3), "default": ""}, "blob DEFAULT ''"),
         (
             {"type": kind(15, Flen=36), "default": "uuid()", "default_is_expr": True},
             "varbinary(36) DEFAULT (uuid())",
@@ -99,6 +113,48 @@ def test_keys() -> None:
         assert f"  {line}" in statement
     assert "not yet" not in statement
     assert "`_V$" not in statement
+
+
+def with_expression_index(expression: str, **more: Any) -> str:
+    hidden = column(3, "_V$_e_0") | {"hidden": True, "generated_expr_string": expression}
+    parts = [{"name": name_of("_V$_e_0"), "offset": 2, "length": -1}]
+    cols = [column(1, "id", 515, 8), column(2, "v"), hidden]
+    return created(cols=cols, index_info=[index(1, "e") | {"idx_cols": parts, **more}])
+
+
+def test_comments_are_not_nested_in_an_expression_index() -> None:
+    statement = with_expression_index("lower(`v`)", is_invisible=True, is_global=True)
+    assert "/*!80013 ,\n  KEY `e` ((lower(`v`))) INVISIBLE GLOBAL */\n" in statement
+
+
+def test_text_that_would_end_a_comment_is_not_put_in_one() -> None:
+    assert "CLUSTERED */ ,\n  KEY `e` ((`v` = '*/'))\n" in with_expression_index("`v` = '*/'")
+
+
+def test_a_dropped_default_needs_a_statement_of_its_own() -> None:
+    cols = [column(1, "id", 4096 | 3, 8), column(2, "v", 4096), column(3, "w")]
+    table = read_model(table_info(7, "t", cols=cols), "t")
+    assert list(default_statements(table, "t")) == ["ALTER TABLE t ALTER COLUMN `v` DROP DEFAULT"]
+
+
+@pytest.mark.parametrize(("number", "unit"), list(enumerate(TTL_UNITS, 1)))
+def test_every_ttl_unit(number: int, unit: str) -> None:
+    ttl = {"column": name_of("at"), "interval_expr": "'1:30'", "interval_time_unit": number}
+    assert f"TTL=`at` + INTERVAL '1:30' {unit} */" in created(ttl_info=ttl)
+
+
+@pytest.mark.parametrize(
+    ("stored", "written"),
+    [
+        ("(`a`+1)", "`a`+1"),
+        ("(`a`)+(`b`)", "(`a`)+(`b`)"),
+        ("(`)`+1)", "`)`+1"),
+        ("ABS(`a`)", "ABS(`a`)"),
+    ],
+)
+def test_a_partition_expression_gains_no_parentheses(stored: str, written: str) -> None:
+    statement = created(partition=partitioned([10]) | {"expr": stored})
+    assert f"PARTITION BY RANGE ({written})\n" in statement
 
 
 def test_options() -> None:

@@ -1,0 +1,34 @@
+"""Which indexes are moved to a new table, and which ones TiDB has to rebuild."""
+
+from __future__ import annotations
+
+import pytest
+
+from bkctl.tidb.model import Table, read_model
+from bkctl.tidb.moved_table import indexes_to_rebuild, moved_parts
+from tests.tidb.made import index, partitioned, table_info
+
+
+def table(version: int, *, is_dropping: bool = False) -> Table:
+    partition = partitioned([8, 9])
+    partition["dropping_definitions"] = partitioned([10])["definitions"] if is_dropping else None
+    indexes = [index(1, "local"), index(2, "g", is_global=True) | {"global_index_version": version}]
+    return read_model(table_info(7, "t", partition=partition, index_info=indexes), "t")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_rebuilt"),
+    [
+        (table(0), table(0), False),
+        (table(0), table(1), True),
+        (table(1), table(0), True),
+        (table(1), table(1), True),
+        (table(0, is_dropping=True), table(0), True),
+    ],
+)
+def test_a_global_index_is_either_moved_or_rebuilt(
+    old: Table, new: Table, is_rebuilt: bool
+) -> None:
+    moved = {part.old.index_id for part in moved_parts(old, new)}
+    assert moved == ({None, 1} if is_rebuilt else {None, 1, 2})
+    assert [each.id for each in indexes_to_rebuild(old, new)] == ([2] if is_rebuilt else [])

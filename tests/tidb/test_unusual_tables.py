@@ -1,0 +1,267 @@
+"""One unusual table does not stop backup, export, get, scan or restore --tidb for the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from bkctl.codec.tso import to_datetime
+from tests.backup.helpers import backup
+from tests.commands.console import Outcome, bkctl
+from tests.export.exported import export, tables_in
+from tests.lives.inline import inline
+from tests.standin.cluster import Cluster
+from tests.standin.sql import SqlServer
+from tests.tidb.living import LivingTidb
+from tests.tidb.made import (
+    Json,
+    MadeTidb,
+    column,
+    index,
+    index_key,
+    name_of,
+    number,
+    partitioned,
+    row_key,
+    row_v2,
+    sequence_info,
+    table_info,
+)
+from tests.tidb.stored_schemas import StoredSchemas
+from tests.tidb.stores import START_TS, opened
+
+pytestmark = pytest.mark.usefixtures("at_once")
+
+KEY = column(1, "id", 515, 8)
+HIGH = 10**19
+BACKUP_DAY = f"{to_datetime(START_TS):%Y-%m-%d}"
+
+
+class Backup(NamedTuple):
+    repository: Path
+    models: dict[str, Json]
+
+
+def foreign_key(name: str, version: int) -> Json:
+    columns = {"cols": [name_of("id")], "ref_cols": [name_of("id")]}
+    parent = {"ref_schema": name_of("shop"), "ref_table": name_of("plain")}
+    return {"fk_name": name_of(name), "on_delete": 2, "version": version, **columns, **parent}
+
+
+def write_tables(tidb: MadeTidb) -> None:
+    today = column(3, "day", kind=10) | {
+        "origin_default": "CURRENT_DATE",
+        "default": "CURRENT_DATE",
+    }
+    check = {"constraint_name": name_of("positive"), "expr_string": "`id` > 0", "state": 5}
+    tables: dict[str, dict[str, Any]] = {
+        "plain": {},
+        "newer": {"softdelete_info": {"retention": "7d"}},
+        "today": {"cols": [KEY, column(2, "v"), today], "max_col_id": 3},
+        "child": {"fk_info": [foreign_key("unenforced", 0), foreign_key("enforced", 1)]},
+        "checked": {"constraint_info": [check]},
+        "checked_too": {"constraint_info": [check]},
+        "high": {"cols": [column(1, "id", 515 | 32, 8), column(2, "v")]},
+    }
+    tidb.create_database("shop")
+    for name, more in tables.items():
+        tidb.insert(tidb.create_table("shop", name, **more)["id"], 1, b"one")
+    tidb.count("shop", "TID", tidb.now.tables["shop", "high"]["id"], HIGH - (1 << 64))
+    down = tidb.create_table("shop", "down", sequence=sequence_info(start=100, increment=-1))
+    tidb.count("shop", "SID", down["id"], 60)
+    tidb.create_table("shop", "seen", view={"view_select": "SELECT 1 FROM `shop`.`newer`"})
+    parts = partitioned([tidb.new_id(), tidb.new_id()])
+    version_1 = index(1, "g", is_global=True) | {"global_index_version": 1}
+    parted = tidb.create_table("shop", "parted", partition=parts, index_info=[version_1])
+    for each in parts["definitions"]:
+        partition = b"\x7e" + number(each["id"])
+        tidb.put(row_key(each["id"], number(1)), row_v2({2: b"p"}))
+        key = index_key(parted["id"], 1, b"\0" + partition + b"\x03" + number(1))
+        tidb.put(key, b"\0" + partition)
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> Backup:
+    directory = tmp_path_factory.mktemp("unusual")
+    store, tidb = opened(directory / "store")
+    with store:
+        write_tables(tidb)
+        end_ts = tidb.mark()
+    with inline():
+        backup(directory / "store", directory / "backups", end_ts=end_ts, name="all")
+    models = {name: info for (db, name), info in tidb.now.tables.items() if db == "shop"}
+    return Backup(directory / "backups", models)
+
+
+class Target(NamedTuple):
+    """A stand-in cluster with a TiDB, and the backup to restore into it."""
+
+    made: Backup
+    cluster: Cluster
+    tidb: LivingTidb
+    sql: SqlServer
+
+    def restore(self, *tables: str, options: tuple[str, ...] = (), code: int = 0) -> Outcome:
+        filters = [word for each in tables for word in ("--filter", f"shop.{each}")]
+        where = ("--pd", self.cluster.pd_address, "--tidb", self.sql.address)
+        done = bkctl("restore", "--storage", self.made.repository, *where, *filters, *options)
+        assert done.code == code, done.stderr + done.stdout
+        return done
+
+    def sent(self, text: str) -> list[str]:
+        return [each for each in self.sql.statements if text in each]
+
+
+@contextmanager
+def target(made: Backup, directory: Path, **models: Json | None) -> Iterator[Target]:
+    """`models` replaces what TiDB creates for a table; it rejects a table whose model is None."""
+    opened(directory / "store-1")[0].close()
+    with Cluster(directory, stores=1) as cluster:
+        tidb = LivingTidb(cluster, filter(None, (made.models | models).values()))
+        with SqlServer(tidb.answer) as sql:
+            yield Target(made, cluster, tidb, sql)
+
+
+def test_export_names_the_table_that_it_leaves_out(made: Backup, tmp_path: Path) -> None:
+    done = export(tmp_path, "--storage", made.repository, "--json", code=8)
+    assert "table shop.newer is not exported" in done.stderr
+    assert done.document["status"] == "partial"
+    assert [each["table"] for each in done.document["left_out_tables"]] == ["newer"]
+    assert "softdelete_info" in (tmp_path / "left-out-tables.txt").read_text()
+    assert (tmp_path / "metadata").exists()
+    assert not list(tmp_path.glob("shop.newer*"))
+    rows = tables_in(tmp_path)
+    assert rows["shop", "plain"] == [(b"1", b"one")]
+    assert rows["shop", "today"] == [(b"1", b"one", BACKUP_DAY.encode())]
+    export(tmp_path / "planned", "--storage", made.repository, "--dry-run", code=8)
+
+
+def test_exported_definitions_keep_their_meaning(made: Backup, tmp_path: Path) -> None:
+    filters = ("--filter", "shop.*", "--filter", "!shop.newer")
+    done = export(tmp_path, "--storage", made.repository, "--format", "sql", *filters)
+    child = (tmp_path / "shop.child-schema.sql").read_text()
+    assert "CONSTRAINT `enforced`" in child
+    assert "unenforced" not in child
+    assert "ALTER TABLE `shop`.`child` ADD CONSTRAINT `unenforced`" in done.stderr
+    assert f"AUTO_INCREMENT={HIGH + 1}" in (tmp_path / "shop.high-schema.sql").read_text()
+    assert "`positive` CHECK" in (tmp_path / "shop.checked-schema.sql").read_text()
+    assert "`checked_too_chk_1` CHECK" in (tmp_path / "shop.checked_too-schema.sql").read_text()
+
+
+def test_scan_shows_an_unknown_table_as_it_is_stored(made: Backup) -> None:
+    done = bkctl("scan", "--storage", made.repository, "--start-key", "74", "--end-key", "75")
+    assert done.code == 0, done.stderr
+    assert "is shown as it is stored: table shop.newer: its metadata has" in done.stderr
+    assert BACKUP_DAY in done.stdout
+
+
+def test_an_unreadable_table_info_is_named_and_the_others_are_read() -> None:
+    stored = StoredSchemas({2: "shop"})
+    stored.put_table(2, table_info(7, "odd", index_info="none"))
+    stored.put_table(2, table_info(8, "unnamed") | {"name": 1})
+    stored.put_table(2, table_info(9, "plain"))
+    tables = stored.reader().all_tables(keep_unreadable=True)
+    found = [(each.name, bool(each.problem)) for each in tables]
+    assert found == [("odd", True), ("Table:8", True), ("plain", False)]
+
+
+def test_restore_names_each_table_that_it_leaves_out(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path, checked=None) as into:
+        into.restore("plain", "newer", options=("--dry-run",), code=8)
+        assert "cannot restore table shop.newer" in into.restore("newer", code=2).stderr
+        done = into.restore("plain", "newer", "checked", "seen", options=("--json",), code=8)
+        assert done.document["status"] == "partial"
+        reasons = {each["name"]: each["left_out"] for each in done.document["tables"]}
+        assert reasons["shop.plain"] == ""
+        assert "softdelete_info" in reasons["shop.newer"]
+        assert "TiDB rejects its definition" in reasons["shop.checked"]
+        assert "TiDB rejects the view" in reasons["shop.seen"]
+        assert done.stderr.count("is not restored") == 3
+        assert into.tidb.tables.keys() == {("shop", "plain")}
+
+
+def test_a_table_that_fails_its_check_does_not_stop_the_others(
+    made: Backup, tmp_path: Path
+) -> None:
+    uncounted = made.models["high"] | {"auto_id_cache": 1}  # The stand-in sets another counter.
+    with target(made, tmp_path, high=uncounted) as into:
+        done = into.restore("plain", "high", code=5)
+        assert f"its next AUTO_INCREMENT value would be 1 instead of {HIGH + 1}" in done.stdout
+        high, plain = sorted(name for _, name in into.tidb.tables)
+        assert (high.startswith("high_restoring_"), plain) == (True, "plain")
+        assert done.stderr.endswith(f"remove it with: DROP TABLE `shop`.`{high}`\n")
+
+
+@pytest.mark.parametrize(
+    ("enforces", "added", "note"),
+    [
+        (True, ["enforced"], "'unenforced' to shop.plain is left out: it was never enforced"),
+        (False, ["unenforced", "enforced"], "'enforced' to shop.plain is not enforced"),
+    ],
+)
+def test_a_foreign_key_that_was_never_enforced_does_not_become_so(
+    made: Backup, tmp_path: Path, enforces: bool, added: list[str], note: str
+) -> None:
+    with target(made, tmp_path) as into:
+        into.tidb.enforces_foreign_keys = enforces
+        assert note in into.restore("plain", "child").stdout
+        assert [each.split("`")[5] for each in into.sent("FOREIGN KEY")] == added
+
+
+def test_a_descending_sequence_continues_or_is_left_out(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path) as into:
+        into.tidb.ignores_restart = True
+        assert "would continue after 101 instead of 60" in into.restore("down", code=2).stderr
+        assert not into.tidb.tables
+        into.tidb.ignores_restart = False
+        into.restore("down")
+        assert into.sent("ALTER SEQUENCE")[-1].endswith("RESTART WITH 59")
+
+
+def test_counters_are_raised_where_create_table_does_not_suffice(
+    made: Backup, tmp_path: Path
+) -> None:
+    with target(made, tmp_path) as into:
+        into.restore("high")
+        into.tidb.highest_id = 500
+        into.restore("plain")
+        options = [each.split()[-1] for each in into.sent("ALTER TABLE")]
+        assert options == [f"AUTO_INCREMENT={HIGH + 1}", "AUTO_INCREMENT=501"]
+
+
+def test_a_check_constraint_is_renamed_if_its_name_is_taken(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path, old=made.models["checked"] | {"name": name_of("old")}) as into:
+        into.tidb.check_names = ["positive", "old_chk_1"]
+        done = into.restore("checked", options=("--rename", "shop.checked=shop.old"))
+        assert "CHECK constraint 'positive' is named 'old_chk_2'" in done.stdout
+        assert "CONSTRAINT `old_chk_2` CHECK" in into.sent("CREATE TABLE")[-1]
+
+
+def test_older_rows_get_the_date_of_the_backup(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path) as into:
+        assert f"have {BACKUP_DAY} (UTC)" in into.restore("today").stdout
+        day = to_datetime(START_TS)
+        packed = ((day.year * 13 + day.month) << 5 | day.day) << 41
+        key = row_key(into.tidb.tables["shop", "today"]["id"], number(1))
+        assert into.cluster.contents()[key] == row_v2({2: b"one", 3: packed.to_bytes(8, "little")})
+
+
+@pytest.mark.parametrize("target_version", [0, 1])
+def test_a_global_index_with_partition_ids_in_its_keys_is_rebuilt(
+    made: Backup, tmp_path: Path, target_version: int
+) -> None:
+    created = index(1, "g", is_global=True) | {"global_index_version": target_version}
+    with target(made, tmp_path, parted=made.models["parted"] | {"index_info": [created]}) as into:
+        assert "2 rows" in into.restore("parted").stdout
+        prefix = index_key(into.tidb.tables["shop", "parted"]["id"], 1, b"")
+        assert not [key for key in into.cluster.contents() if key.startswith(prefix)]
+        drop, add = into.sent("ALTER TABLE")
+        assert drop.endswith("DROP INDEX `g`")
+        assert add.endswith("ADD KEY `g` (`v`) /*T![global_index] GLOBAL */")
+        assert into.sql.statements.index(add) < into.sql.statements.index(
+            into.sent("ADMIN CHECK")[0]
+        )
