@@ -22,7 +22,7 @@ def portable_statement(table: Table, statement: str) -> str:
             start, kind = f"\n  {quoted(column.name.text)} ", type_of(column.type)
             either = f"{for_tidb(kind)} {for_mariadb('longtext')}"
             statement = statement.replace(start + kind, start + either)
-    for constraint in table.constraint_info or ():
+    for constraint in table.constraints:
         clause = f",\n  CONSTRAINT {quoted(constraint.name.text)} CHECK ({constraint.expr_string})"
         if not constraint.enforced and fits_in_comment(clause):
             hidden = for_tidb_and_mysql(f"{clause} NOT ENFORCED")

@@ -13,6 +13,7 @@ from bkctl.restore.export.placement import create_policies, policies_of
 from bkctl.restore.export.portability import portable_statement
 from bkctl.restore.export.sequences import sequence_statements
 from bkctl.restore.export.tables import ExportedTable
+from bkctl.tidb.counters import MAX_SIGNED
 from bkctl.tidb.create_table import constraint_of, create_database, create_statement, quoted
 from bkctl.tidb.model import Name, Table
 from bkctl.tidb.schemas import DatabaseInfo
@@ -85,8 +86,7 @@ class SchemaFiles:
         file = f"{table.stem}-schema{'' if model.sequence is None else '-sequence'}.sql"
         self.table_files[table.stem] = file
         if model.sequence is not None:
-            statements = sequence_statements(model.sequence, name, statement, model.auto_inc_id - 1)
-            self._add(file, *statements)
+            self._add(file, *sequence_statements(model, name, statement))
         elif model.view is not None:
             # What loads tables first finds one in the view's place, which then goes.
             columns = ",".join(f"{quoted(each.name.text)} int" for each in model.columns)
@@ -131,5 +131,5 @@ class SchemaFiles:
 
 def _high_counter(model: Table, name: str) -> Iterator[str]:
     """Yield the statement that sets an AUTO_INCREMENT value too high for TiDB's CREATE TABLE."""
-    if model.auto_inc_id >= 1 << 63:
+    if model.auto_inc_id > MAX_SIGNED:
         yield for_tidb(f"ALTER TABLE {name} AUTO_INCREMENT={model.auto_inc_id}")

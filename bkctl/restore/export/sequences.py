@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb
-from bkctl.tidb.model import Sequence
+from bkctl.tidb.model import Table
+from bkctl.tidb.sequences import last_value
 
 
-def sequence_statements(sequence: Sequence, name: str, create: str, last: int) -> Iterator[str]:
+def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:
     """Yield the statements for TiDB and MariaDB, in comments, because MySQL has no sequences.
 
-    `name` is quoted, `create` is the CREATE SEQUENCE statement, and `last` is the stored counter:
-    the last value that TiDB has allocated.
+    `name` is quoted, and `create` is the CREATE SEQUENCE statement.
     """
-    for statement in (create, *_positioning(sequence, name, last)):
+    for statement in (create, *_positioning(table, name)):
         if fits_in_comment(statement):
             yield for_tidb(statement)
             yield for_mariadb(statement)
@@ -26,8 +26,14 @@ def sequence_statements(sequence: Sequence, name: str, create: str, last: int) -
             yield statement
 
 
-def _positioning(sequence: Sequence, name: str, last: int) -> Iterator[str]:
-    """Yield the statements after which NEXTVAL returns the first value that follows `last`."""
+def _positioning(table: Table, name: str) -> Iterator[str]:
+    """Yield the statements after which NEXTVAL returns the first value that was not allocated.
+
+    They name only values that the sequence can return, because MariaDB returns the value of
+    RESTART WITH as it is, and rejects one that is out of range.
+    """
+    assert table.sequence is not None
+    sequence, last = table.sequence, last_value(table)
     step = sequence.increment
     sign = 1 if step > 0 else -1
     first, end = sequence.min_value, sequence.max_value
@@ -39,14 +45,20 @@ def _positioning(sequence: Sequence, name: str, last: int) -> Iterator[str]:
         yield f"DO NEXTVAL({name})"
 
     origin = sequence.start
-    if sign * (last - origin) < 0:
-        if last == origin - sign or not sequence.is_cycle:
-            return  # No value has been allocated.
-        # The sequence has cycled. From then on, TiDB counts the steps from the first value of the
-        # range instead of from START, so the new sequence has to cycle too.
+    is_before_start = sign * (last - origin) < 0
+    if table.sequence_round is not None:
+        has_cycled = table.sequence_round > 0
+    else:  # A backup of br does not record the round, so it is inferred from the last value.
+        is_off_step = (last - origin) % step != 0 and (last - first) % step == 0
+        has_cycled = last != origin - sign and (is_before_start or is_off_step)
+    if sequence.is_cycle and has_cycled:
+        # After a cycle, TiDB counts the steps from the first value of the range instead of from
+        # START, so the new sequence has to cycle too.
         yield from use_up(origin)
         yield f"DO NEXTVAL({name})"
         origin = first
+    elif is_before_start:
+        return  # No value has been allocated.
     following = origin + ((last - origin) // step + 1) * step
     if sign * (following - end) > 0:
         yield from use_up(origin)
