@@ -4,6 +4,7 @@
     {db}.{table}-schema.sql            {db}.{table}-schema-view.sql
     {db}.{table}-schema-sequence.sql
     {db}.{table}.{range:9}{file:4}.csv        and .sql, .parquet; behind it .gz or .zst
+    load.sh, lightning.toml                   only with CSV and SQL; dumpling has no such files
     metadata                                  written last: without it an export is not whole
 
 Names of databases and tables have what a file system may not take as %XX, in UTF-8. Those that are
@@ -16,6 +17,7 @@ import hashlib
 import re
 
 METADATA = "metadata"
+LOAD_SCRIPT, LIGHTNING_CONFIG = "load.sh", "lightning.toml"
 
 _SPECIAL = re.compile(r'[\x00-\x1f%"*./:<>?\\|]|-(?=schema)', re.IGNORECASE)
 _MOST_BYTES = 200

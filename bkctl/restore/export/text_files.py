@@ -34,8 +34,8 @@ from bkctl.tidb.table_rows import ColumnCells
 _STATEMENT_BYTES = 1 << 20
 """What a server takes at once, however it is set."""
 
-LENIENT_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
-_SQL_MODE = f"STRICT_ALL_TABLES,{LENIENT_SQL_MODE}"
+_LENIENT_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
+SQL_MODE = f"STRICT_ALL_TABLES,{_LENIENT_SQL_MODE}"
 """Keeps an ID of 0 and invalid dates, and makes a value that does not fit its column an error."""
 
 _LARGEST_FLOAT = (b"3.4028235e38", b"3.4028234e38")
@@ -142,9 +142,9 @@ class SqlRows(TextRows):
             return
         # Strict mode rejects the error value of an ENUM, so only these rows are loaded without it.
         yield from self._statements(joined.filter(~has_invalid_enum))
-        yield _set_sql_mode(LENIENT_SQL_MODE).encode()
+        yield _set_sql_mode(_LENIENT_SQL_MODE).encode()
         yield from self._statements(joined.filter(has_invalid_enum))
-        yield _set_sql_mode(_SQL_MODE).encode()
+        yield _set_sql_mode(SQL_MODE).encode()
 
     def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
         """Yield INSERT statements for rows that each end with a comma and a newline."""
@@ -218,7 +218,7 @@ def session_settings(time_zone: str, *, is_random: bool) -> str:
     return (
         "/*!40101 SET NAMES utf8mb4*/;\n"
         "/*!40014 SET FOREIGN_KEY_CHECKS=0*/;\n"
-        f"{_set_sql_mode(_SQL_MODE)}"
+        f"{_set_sql_mode(SQL_MODE)}"
         f"/*!40103 SET TIME_ZONE='{time_zone}'*/;\n"
         "/*!40101 SET AUTOCOMMIT=1*/;\n" + (allowing if is_random else "")
     )

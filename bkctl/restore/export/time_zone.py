@@ -17,6 +17,7 @@ from bkctl.tidb.values import Moments
 _OFFSET = re.compile(r"([+-])(\d{1,2}):(\d{2})", re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _DAY = 86400
+_UTC = ("", "UTC", "+00:00")
 
 
 def parse_zone(text: str) -> tzinfo:
@@ -33,10 +34,20 @@ def parse_zone(text: str) -> tzinfo:
         ) from None
 
 
+def sql_time_zone(text: str) -> str:
+    """Return the value of the time_zone variable for a valid --time-zone."""
+    return "+00:00" if text in _UTC else text
+
+
+def is_fixed_offset(text: str) -> bool:
+    """Return whether a valid --time-zone is UTC or an offset, and so has no ambiguous times."""
+    return text in _UTC or _OFFSET.fullmatch(text) is not None
+
+
 @lru_cache(maxsize=1)
 def zone_of(text: str) -> Callable[[Moments], Moments] | None:
     """What gives TIMESTAMPs the time of a zone; None for UTC."""
-    if text in ("", "UTC", "+00:00"):
+    if text in _UTC:
         return None
     zone = parse_zone(text)
 

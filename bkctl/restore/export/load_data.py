@@ -1,0 +1,50 @@
+"""The LOAD DATA statement that stores the rows of an exported CSV file unchanged.
+
+A CSV file mixes UTF-8 text with raw bytes, so it is read with CHARACTER SET binary. For MySQL and
+MariaDB, text is then labeled as UTF-8, column by column, so that they convert it to the column's
+character set. TiDB needs no label, and its CONVERT would replace invalid bytes without a warning.
+"""
+
+from __future__ import annotations
+
+from bkctl.restore.export.arrays import is_bytes
+from bkctl.restore.export.sql_literals import holds_unchecked_bytes
+from bkctl.restore.export.tables import ExportedTable
+from bkctl.restore.export.text_files import CsvRows
+from bkctl.tidb import values as kinds
+from bkctl.tidb.create_table import quoted, text_of
+from bkctl.tidb.model import AUTO_INCREMENT, Column
+from bkctl.tidb.table_rows import data_columns
+
+_UTF8_KINDS = kinds.TEXTS | {kinds.ENUM, kinds.SET, kinds.JSON, kinds.VECTOR}
+
+
+def load_data_statement(table: ExportedTable, path: str, *, is_tidb: bool) -> str:
+    """Return the statement that loads the client's file `path` into `table`."""
+    columns = data_columns(table.model)
+    targets, assignments = [], []
+    for number, column in enumerate(columns, 1):
+        name = quoted(column.name.text)
+        if is_tidb:
+            targets.append(name)
+        elif _is_utf8(column):
+            targets.append(f"@c{number}")
+            assignments.append(f"{name} = CONVERT(@c{number} USING utf8mb4)")
+        elif column.has(AUTO_INCREMENT):
+            # If there is a SET clause, MariaDB keeps a 0 only if that clause assigns it.
+            targets.append(f"@c{number}")
+            assignments.append(f"{name} = @c{number}")
+        else:
+            targets.append(name)
+    header_lines = CsvRows(table.name, columns).head.count(b"\n")
+    return (
+        f"LOAD DATA LOCAL INFILE {text_of(path)} INTO TABLE {quoted(table.name)}\n"
+        "CHARACTER SET binary FIELDS TERMINATED BY ',' ENCLOSED BY '\"' ESCAPED BY '\\\\'\n"
+        f"IGNORE {header_lines} LINES ({', '.join(targets)})"
+        + ("\nSET " + ", ".join(assignments) if assignments else "")
+    )
+
+
+def _is_utf8(column: Column) -> bool:
+    is_raw = is_bytes(column) or holds_unchecked_bytes(column)
+    return column.type.kind in _UTF8_KINDS and not is_raw

@@ -1,0 +1,28 @@
+"""The files that load a CSV or SQL export into a database server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from bkctl.repository.archive.meta import BackupFile
+from bkctl.restore.export.lightning_config import lightning_config
+from bkctl.restore.export.load_script import load_script
+from bkctl.restore.export.names import LIGHTNING_CONFIG, LOAD_SCRIPT
+from bkctl.restore.export.request import ExportRequest
+from bkctl.restore.export.schema_files import SchemaFiles
+
+
+def load_files(
+    request: ExportRequest, schemas: SchemaFiles, files: Iterable[BackupFile]
+) -> dict[str, str]:
+    """Return the text of each file by its name; a Parquet export has none of them."""
+    if request.file_format == "parquet":
+        return {}
+    by_stem: dict[str, list[BackupFile]] = {}
+    for file in sorted(files, key=lambda file: file.name):
+        by_stem.setdefault(file.cf, []).append(file)
+    with_rows = [table for table in schemas.tables if table.stem in by_stem]
+    return {
+        LOAD_SCRIPT: load_script(request, schemas, by_stem),
+        LIGHTNING_CONFIG: lightning_config(request, with_rows),
+    }

@@ -1,0 +1,239 @@
+"""`load.sh`, the script that loads a CSV or SQL export with the mysql or mariadb client.
+
+It runs the files in dependency order, and checks what the servers do not treat as errors: the
+warnings of LOAD DATA, and the number of rows in each table. A table that fails does not stop the
+others. Names appear only as quoted arguments, never in comments or as commands.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+from bkctl.repository.archive.meta import BackupFile
+from bkctl.restore.export.comments import for_tidb
+from bkctl.restore.export.load_data import load_data_statement
+from bkctl.restore.export.request import ExportRequest
+from bkctl.restore.export.schema_files import SchemaFiles
+from bkctl.restore.export.sql_literals import holds_unchecked_bytes
+from bkctl.restore.export.tables import ExportedTable
+from bkctl.restore.export.text_files import session_settings
+from bkctl.restore.export.time_zone import is_fixed_offset, sql_time_zone
+from bkctl.tidb import values as kinds
+from bkctl.tidb.create_table import quoted
+from bkctl.tidb.table_rows import data_columns
+
+_CSV_INPUT = "/dev/fd/3"
+_BEGINNING = r"""#!/usr/bin/env bash
+# Loads this export of bkctl into TiDB, MySQL or MariaDB.
+usage='usage: bash load.sh [--schema-only | --check-only] [--table DB.TABLE]... CLIENT [OPTION]...
+example: bash load.sh mysql --host 127.0.0.1 --port 4000 --user root'
+set -o pipefail
+
+mode=all chosen=() seen=()
+while :; do
+  case $1 in
+    --schema-only | --check-only) mode=$1 && shift ;;
+    --table) chosen+=("$2") && shift 2 || set -- ;;
+    '' | -*) echo "$usage" >&2 && exit 2 ;;
+    *) break ;;
+  esac
+done
+client=("$@" --batch --skip-column-names --skip-force --binary-mode --default-character-set=utf8mb4)
+directory=$(dirname -- "${BASH_SOURCE[0]}")
+failures=0
+
+warn() { printf 'warning: %s\n' "$1" >&2; }
+fail() {
+  printf 'error: %s\n' "$1" >&2
+  failures=$((failures + 1))
+  return 1
+}
+
+is_among() {
+  local each
+  for each in "${@:2}"; do [ "$each" = "$1" ] && return; done
+  return 1
+}
+
+# wanted NAME: succeeds unless --table selects other tables.
+wanted() { [ ${#chosen[@]} = 0 ] || { is_among "$1" "${chosen[@]}" && seen+=("$1"); }; }
+
+# sql DATABASE [OPTION]...: runs the statements on the standard input. DATABASE is in backticks.
+sql() { { printf '%s' "${1:+USE $1; }" && cat; } | "${client[@]}" "${@:2}"; }
+
+contents() {
+  case $1 in
+    *.gz) gzip -dc <"$directory/$1" ;;
+    *.zst) zstd -dc <"$directory/$1" ;;
+    *) cat <"$directory/$1" ;;
+  esac
+}
+
+# create DATABASE NAME FILE: runs a schema file.
+create() {
+  [ "$mode" = --check-only ] || contents "$3" | sql "$1" ||
+    fail "cannot create $2 from $3; see the error above"
+}
+
+# load DATABASE NAME ROWS COUNT_QUERY MYSQL_LOAD_DATA TIDB_LOAD_DATA [FILE]...
+# Loads a table and checks the result. The LOAD DATA statements are empty for SQL files.
+load() {
+  local database=$1 name=$2 rows=$3 query=$4 statement=$5 file output shown='' warnings=0
+  [ "$mode" = --schema-only ] && return
+  [ "$is_tidb" = 0 ] || statement=$6
+  [ "$mode" = --check-only ] || for file in "${@:7}"; do
+    if [ -z "$statement" ]; then
+      contents "$file" | sql "$database"
+    else
+      output=$(contents "$file" |
+        sql "$database" --local-infile=1 3<&0 < <(printf '%s\n' "$statement")) && {
+        warnings=$((warnings + ${output##*$'\n'}))
+        [ "$output" = 0 ] || shown=$(head -n 3 <<<"${output%$'\n'*}")
+      }
+    fi || fail "table $name is incomplete: cannot load $file; see the error above" || return
+  done
+  output=$(printf '%s\n' "$query" | sql "$database") ||
+    fail "cannot count the rows of table $name; see the error above" || return
+  # The error value of an ENUM is loaded correctly, but causes a warning.
+  local found=${output%$'\t'*} expected_warnings=${output#*$'\t'}
+  [ "$warnings" -le "$expected_warnings" ] ||
+    fail "LOAD DATA changed or skipped rows of table $name ($warnings warnings):"$'\n'"$shown" ||
+    return
+  [ "$found" = "$rows" ] || fail "table $name has $found rows, but the export has $rows"
+}
+
+# TiDB accepts a CHECK constraint and discards it, unless the feature is enabled.
+require_check_constraints() {
+  [ "$mode" = --check-only ] || [ "$is_tidb" = 0 ] ||
+    [ "$(echo 'SELECT @@GLOBAL.tidb_enable_check_constraint + 0' | sql '')" = 1 ] || {
+    fail 'nothing was loaded, because TiDB would discard the CHECK constraints of this export.
+Run SET GLOBAL tidb_enable_check_constraint = ON; and then run this script again.'
+    exit 1
+  }
+}
+
+"""
+_CONNECTING = f"""is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
+  fail 'cannot connect to the server; check the client and its options' || exit 1
+
+"""
+_END = r"""
+for name in damaged-rows.txt left-out-tables.txt; do
+  [ ! -e "$directory/$name" ] || warn "the export itself lacks the data that $name lists."
+done
+for name in "${chosen[@]}"; do
+  is_among "$name" "${seen[@]}" || fail "--table $name: the export has no such table"
+done
+if [ "$failures" != 0 ]; then
+  echo "error: the load is incomplete (errors: $failures). For each table named above, correct" \
+    'the cause, drop the table, and run this script again with --table DB.TABLE.' >&2
+  exit 1
+fi
+if [ "$mode" = --schema-only ]; then
+  echo 'The schema was created.'
+else
+  echo 'Each loaded table has as many rows as the export.'
+fi
+"""
+
+
+def load_script(
+    request: ExportRequest, schemas: SchemaFiles, files: Mapping[str, Sequence[BackupFile]]
+) -> str:
+    """Return the script; `files` maps the stem of each table to its data files."""
+    lines = []
+    if any(table.model.constraints for table in schemas.tables):
+        lines.append("require_check_constraints")
+    lines += [_command("create", "", "a database or policy", name) for name in schemas.setup_files]
+    for table in sorted(schemas.tables, key=lambda table: table.model.sequence is None):
+        commands = _table_commands(request, schemas, table, files.get(table.stem, ()))
+        lines.append(_if_wanted(table, *commands))
+    for table in schemas.tables:
+        if (name := schemas.view_files.get(table.stem)) is not None:
+            lines.append(_if_wanted(table, _create(table, name)))
+    return _BEGINNING + _CONNECTING + "".join(f"{line}\n" for line in lines) + _END
+
+
+def _create(table: ExportedTable, file: str) -> str:
+    return _command("create", quoted(table.database), table.shown_name, file)
+
+
+def _if_wanted(table: ExportedTable, *commands: str) -> str:
+    """Return a command list that stops at the first failure, and honors --table."""
+    return " &&\n  ".join((_command("wanted", table.shown_name), *commands))
+
+
+def _table_commands(
+    request: ExportRequest, schemas: SchemaFiles, table: ExportedTable, files: Sequence[BackupFile]
+) -> Iterator[str]:
+    """Yield the commands that create a table, sequence or view placeholder, and load its rows."""
+    schema_file = schemas.table_files.get(table.stem)
+    if schema_file is None:
+        yield _command("fail", f"cannot create {table.shown_name}: it has no schema file")
+        return
+    yield _create(table, schema_file)
+    if table.model.view is not None or table.model.sequence is not None:
+        return
+    is_csv = request.file_format == "csv"
+    statements = [
+        _csv_statements(table, request.time_zone, is_tidb=is_tidb) if is_csv and files else ""
+        for is_tidb in (False, True)
+    ]
+    rows = str(sum(file.total_kvs for file in files))
+    arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
+    yield _command("load", *arguments, *(file.name for file in files))
+    if is_csv and table.is_computed:
+        yield _command("warn", f"table {table.shown_name} is empty: {_ALL_GENERATED}")
+    if files:
+        yield from _warnings(request, table)
+
+
+def _csv_statements(table: ExportedTable, time_zone: str, *, is_tidb: bool) -> str:
+    """Return SQL that loads a CSV file, and prints its warnings and then their number."""
+    return (
+        session_settings(sql_time_zone(time_zone), is_random=table.model.auto_random_bits > 0)
+        + f"{load_data_statement(table, _CSV_INPUT, is_tidb=is_tidb)};\n"
+        + "SHOW WARNINGS;\nSELECT @@warning_count;"
+    )
+
+
+def _count_query(table: ExportedTable) -> str:
+    """Return the query for the number of rows, and the number of ENUM error values in them."""
+    invalid = [
+        f"COUNT(IF({quoted(column.name.text)} + 0 = 0, 1, NULL))"
+        for column in data_columns(table.model)
+        if column.type.kind == kinds.ENUM
+    ]
+    return f"SELECT COUNT(*), {' + '.join(invalid) or 0} FROM {quoted(table.name)};"
+
+
+_ALL_GENERATED = "all of its columns are generated. Export it with --format sql to load its rows."
+_CSV_LIMITS = {
+    kinds.JSON: "CSV has JSON as text, in which 10.0 is an integer and a date is a string",
+    kinds.FLOAT: "CSV has only six digits of a FLOAT from 1e15 up or below 1e-15",
+}
+_AMBIGUOUS_TIMES = {
+    kinds.TIMESTAMP: "local times in the hour that repeats after daylight saving time are ambiguous"
+}
+_UNCONVERTED = "the bytes are loaded as TiDB stored them, and are not converted from UTF-8"
+
+
+def _warnings(request: ExportRequest, table: ExportedTable) -> Iterator[str]:
+    """Yield the commands that name the columns whose values a load can change without an error."""
+    columns = data_columns(table.model)
+    where = f"table {table.shown_name}, column"
+    if names := [each.name.text for each in columns if holds_unchecked_bytes(each)]:
+        warning = _command("warn", f"{where} {', '.join(names)}: {_UNCONVERTED}.")
+        yield f'{{ [ "$is_tidb" = 1 ] || {warning}; }}'
+    if request.file_format != "csv":
+        return
+    limits = _CSV_LIMITS | ({} if is_fixed_offset(request.time_zone) else _AMBIGUOUS_TIMES)
+    for kind, limit in limits.items():
+        if names := [each.name.text for each in columns if each.type.kind == kind]:
+            remedy = "Export with --format sql to keep such values."
+            yield _command("warn", f"{where} {', '.join(names)}: {limit}. {remedy}")
+
+
+def _command(name: str, *arguments: str) -> str:
+    return shlex.join((name, *arguments))
