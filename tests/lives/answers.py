@@ -54,7 +54,7 @@ def check_latest(site: Site) -> None:
     meant = [own for own in site.here.values() if not _wrong(own, "latest", pairs, unknown)]
     if not meant:
         _compare(newest, "latest", pairs, unknown)
-    if max(own.as_of for own in meant) < newest.as_of:
+    if not any(site.is_as_new(own, newest) for own in meant):
         raise WrongError("latest is old", f"it is as {meant[-1].name}, and not as {newest.name}")
     if less := [key for key in unknown if key not in newest.gaps]:
         raise WrongError("latest knows less", f"not {shown(less[0])}, which {newest.name} has")

@@ -70,7 +70,7 @@ def prune(site: Site, dice: random.Random) -> None:
         site.unfinished = None  # the clock is years ahead of its files' times
     if lost := [own.name for own in gone if own.name in site.pinned]:
         raise WrongError("prune removes", f"{lost[0]}, which is pinned")
-    if newest is None or any(_is_as_good(own, newest) for own in site.here.values()):
+    if newest is None or any(_is_as_good(site, own, newest) for own in site.here.values()):
         return
     # What its store could not know to be committed, one may lack, and yet be as good for certain.
     if not any(
@@ -79,8 +79,8 @@ def prune(site: Site, dice: random.Random) -> None:
         raise WrongError("prune removes", f"{newest.name}, the last one with all keys")
 
 
-def _is_as_good(own: Published, newest: Published) -> bool:
-    return own.is_complete and own.as_of >= newest.as_of
+def _is_as_good(site: Site, own: Published, newest: Published) -> bool:
+    return own.is_complete and site.is_as_new(own, newest)
 
 
 def _through(site: Site, name: str) -> int:

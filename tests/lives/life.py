@@ -57,6 +57,9 @@ class Life(Site):
     def close(self) -> None:
         self.store.close()
 
+    def commit_times(self) -> set[int]:
+        return self.truth.commit_times()
+
     def place_of(self, key: bytes) -> Place:
         return next(place for place in self.regions if place.has(key))
 

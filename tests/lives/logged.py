@@ -110,6 +110,9 @@ class LoggedLife(Site):
         path.write_text(json.dumps({"count": len(regions), "regions": regions}))
         return path
 
+    def commit_times(self) -> set[int]:
+        return {op.version.commit_ts for op in self.ops}
+
     def answers(self, ts: int, *, ignores_log: bool = False) -> Answers:
         """What is right as of a moment, whatever became of the entries that are in doubt."""
         return {key: frozenset(self._answers(key, ts, ignores_log)) for key in KEYS}

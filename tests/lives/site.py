@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -58,7 +59,7 @@ class Unfinished:
 
 
 @dataclass
-class Site:
+class Site(ABC):
     """What nights and what is between them go by; `told` is what happened, for people."""
 
     folder: Path
@@ -77,8 +78,23 @@ class Site:
     def __post_init__(self) -> None:
         self.repository = self.folder / "repo"
 
-    def close(self) -> None:
+    def close(self) -> None:  # noqa: B027 - only some kinds of life hold a store open
         """Let go of what is open."""
+
+    @abstractmethod
+    def commit_times(self) -> set[int]:
+        """Return the commit timestamps of all versions that the store has or had."""
+
+    def recency(self, own: Published) -> tuple[int, int]:
+        """Order backups by the last commit that they contain, then by the store's state.
+
+        The clock does not count: a backup that was taken later saw a later state of the store.
+        """
+        return max((ts for ts in self.commit_times() if ts <= own.as_of), default=0), own.taken_ts
+
+    def is_as_new(self, own: Published, other: Published) -> bool:
+        """Return whether `own` may take the place of `other`."""
+        return own.as_of >= other.as_of or self.recency(own) >= self.recency(other)
 
     def say(self, what: str) -> None:
         seconds = self.clock.ms // 1000

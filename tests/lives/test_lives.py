@@ -20,3 +20,9 @@ def test_backups_of_a_life_show_what_its_store_showed(kind: str, seed: int) -> N
         end = live(draw(seed, NIGHTS, KINDS[kind]), [])
     assert end.wrong is None, "\n".join([str(end.wrong), *end.told])
     assert end.nights > 0
+
+
+def test_a_backup_with_a_clock_that_is_behind_is_the_latest() -> None:
+    with inline():
+        end = live(draw(92104, 12, None), [])
+    assert end.wrong is None, "\n".join([str(end.wrong), *end.told])

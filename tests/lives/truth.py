@@ -45,6 +45,10 @@ class Truth:
         kept = self._kept[key]
         return [kept[ts] for ts in sorted(kept, reverse=True)]
 
+    def commit_times(self) -> set[int]:
+        """Return the timestamps of all commits, including those that GC has removed."""
+        return {ts for versions in self._ever.values() for ts in versions}
+
     def commit(self, key: bytes, version: Version) -> None:
         """A version comes to be, whenever it says that was."""
         for versions in (self._kept, self._ever):
