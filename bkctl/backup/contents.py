@@ -41,7 +41,7 @@ def read_contents(
     for backup in chain:
         backup_dir = open_backup(storage, backup.name)
         meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        link = link_of(backup.name, meta, report, backup.facts.window)
+        link = link_of(backup_dir, meta, report, backup.facts.window)
         described.append((link, [(file.keys, file.content) for file in meta.files]))
     coverage = chain_coverage([link for link, _ in described])
     found: list[Content] = []

@@ -14,6 +14,10 @@ _EVERYDAY = {
     "backup": "--db --region-map --storage --incremental --full-every --end-ts --name --resume "
     "--filter --pd --resolve-locks --allow-minority --jobs",
     "bench": "--store --rows --runs --codec --jobs --db",
+    "copy": "--store-id --dry-run --wait-lock --rate-limit --json",
+    "delete": "--storage --with-dependents --dry-run --wait-lock --json",
+    "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
+    "--keep-within --keep-tag --leftovers-after --dry-run --json",
     "export": "--storage --db --to --format --filter --at --file-size --compression --resume "
     "--dry-run --jobs",
     "merge": "--storage --name --resume --dry-run --jobs",

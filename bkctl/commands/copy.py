@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands import options, tasks
+from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.file_options import GroupReadable
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import OfStore, WaitLock
 from bkctl.commands.signals import stop_on_signal
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.commands.storage_url import typed_storage
 from bkctl.ui import log
 from bkctl.ui.outcome import Failure
@@ -25,7 +27,8 @@ SRC and DST are repositories, as --storage of other commands has them. Without a
 backups are copied that DST does not have; with one (latest is the newest), that backup and all it
 builds on. Pins and tags come along. Every file is compared with the SHA-256 in backupmeta on its
 way; of a damaged backup, and of those that build on it, nothing is published. Files are copied as
-they are stored, so encrypted ones need no key.
+they are stored. A key is needed only for backups that br encrypted, to read their list of files.
+The copy of a br log backup is brought up to date by each run.
 
 What a copy had brought when it was cut off is kept there, and the next one goes on from it. DST is
 locked meanwhile; SRC is only read.
@@ -68,6 +71,7 @@ def copy(
     work_dir: options.WorkDir = None,
     group_readable: GroupReadable = False,
     progress: options.Progress = options.ProgressMode.AUTO,
+    encryption: Encryption,
     output: Output,
 ) -> None:
     """Copy backups and say what became of each."""
@@ -75,9 +79,10 @@ def copy(
     from bkctl.maintain.copy.plan import CopyRequest
     from bkctl.ui.copies import copy_document, print_copies
 
+    cipher = encryption.optional_cipher()
     request = CopyRequest(
-        source=typed_storage(source),
-        target=typed_storage(target),
+        source=typed_storage(source, cipher),
+        target=typed_storage(target, cipher),
         names=tuple(names or ()),
         store_id=store_id,
         rate_limit=options.bytes_a_second(rate_limit),
@@ -85,6 +90,7 @@ def copy(
         work_dir=work_dir,
     )
     result = plan_copy(request) if dry_run else _copy(request, progress)
+    warn_of_skipped((), result.warnings)
     document = copy_document(request, result)
     _tell(document, result)
     if output.json:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.output_options import Output
 from bkctl.commands.removing import DryRun, remove, tell_removal
 from bkctl.commands.repository_options import Repository, WaitLock
@@ -19,6 +20,7 @@ A backup that others build on stays, unless those are named too, or go with it b
 What a failed or killed run left (bkctl list shows it as unfinished) can be removed in the same way,
 at once: --resume finds nothing of it any more. So can damaged backups, which bkctl prune leaves
 alone. What is pinned stays until bkctl unpin, what the storage keeps from deletion until that ends.
+Files in the directory that neither bkctl nor br wrote are left in place.
 
 \b
 Example:
@@ -47,13 +49,14 @@ def delete(
     with_dependents: WithDependents = False,
     dry_run: DryRun = False,
     wait_lock: WaitLock = None,
+    encryption: Encryption,
     output: Output,
 ) -> None:
     """Delete backups."""
     from bkctl.repository.deletion import plan_deletion
     from bkctl.ui.prunes import removal_document
 
-    with repository.open() as storage:
+    with repository.open(encryption.optional_cipher()) as storage:
 
         def make_plan() -> PrunePlan:
             return plan_deletion(storage, names, time.time(), with_dependents=with_dependents)

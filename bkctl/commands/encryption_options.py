@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.grouping import Group
 from bkctl.commands.options import option
+from bkctl.errors import UsageError
 from bkctl.ui import log
 
 if TYPE_CHECKING:
@@ -43,3 +44,15 @@ class Encryption(Group, frozen=True):
         from bkctl.codec.cipher import make_cipher
 
         return make_cipher(method, key, key_file, lambda message: log.warning("key_file", message))
+
+    def optional_cipher(self) -> Cipher | None:
+        """Return the key for a command that needs one only for backups that br encrypted.
+
+        An unusable key is a warning: a shared configuration may name a file that only the user who
+        takes the backups can read.
+        """
+        try:
+            return self.cipher()
+        except UsageError as e:
+            log.warning("key_file", f"continuing without an encryption key: {e}")
+            return None

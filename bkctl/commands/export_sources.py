@@ -51,13 +51,14 @@ def of_chain(
         )
     if request.resume and name is None and at is None:
         name = destination.begun_backup()
+    cipher = encryption.cipher()
     return chain_contents(
-        backups.spec(),
+        backups.spec(cipher),
         name,
         at,
         request,
         store_id=backups.store_id,
-        cipher=encryption.cipher(),
+        cipher=cipher,
     )
 
 

@@ -13,6 +13,7 @@ from bkctl.commands.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.options import option, parse_ts
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_window
 from bkctl.tidb.keys import table_of
@@ -104,7 +105,7 @@ def get(
     elif not (raw_key := parse_key(key, key_format)):
         raise UsageError("KEY is empty; no key is")
     cipher = encryption.cipher()
-    with backups.open() as storage:
+    with backups.open(cipher) as storage:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
         warn(reader)
         if has_name:
@@ -140,9 +141,7 @@ def check_choice(backup: str | None, at: int | None) -> None:
 
 def warn(reader: ChainReader) -> None:
     """Say which backups were passed over."""
-    for name in reader.passed_over:
-        message = f"backup {name} is damaged and was passed over; see bkctl list"
-        log.warning("damaged_backup", message, name=name)
+    warn_of_skipped(reader.passed_over, reader.warnings)
 
 
 def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:

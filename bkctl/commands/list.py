@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from bkctl.commands import page_options
+from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
 from bkctl.ui.output import Page, print_json
@@ -14,7 +15,9 @@ Shown are state, age, window of time, which command of br reads it (br restore t
 none: an older layout), stored size, files and records. A backup is complete, unfinished (with who
 began it) or damaged: its description cannot be read, and why. Whether files are whole is for bkctl
 verify. Where there are backups of several stores, their ids are shown, too; --store-id lists those
-of one. The URL of a single backup, as br writes it, is listed as that one.
+of one. Backups that br took are shown with their databases; if br encrypted them, specify the key.
+A br log backup is shown with the time range that it can restore. The URL of a single backup, as br
+writes it, is listed as that one.
 
 \b
 Example:
@@ -30,13 +33,15 @@ Exit codes: 0 listed, even if there is none; 1 failed; 2 bad option;
 """
 
 
-def list_(*, backups: Backups, html: page_options.Html = None, output: Output) -> None:
+def list_(
+    *, backups: Backups, html: page_options.Html = None, encryption: Encryption, output: Output
+) -> None:
     """List backups."""
     from bkctl.repository.catalog import read_catalog
     from bkctl.ui import catalogs
 
     page_options.check_page(html)
-    with backups.open() as storage:
+    with backups.open(encryption.optional_cipher()) as storage:
         catalog = read_catalog(storage, to_show=True)
     if backups.store_id is not None:
         catalog = catalog.of_store(backups.store_id)

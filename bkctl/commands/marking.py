@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands import options
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
@@ -38,8 +39,10 @@ def mark(
         with repository_lock(
             storage, "pin", notify=options.notify, of=of_marks(), wait=wait_lock or 0
         ):
-            chains = read_catalog(storage).chains
-            chosen = [chains.find(name, store_id=backups.store_id) for name in names]
+            catalog, store_id = read_catalog(storage), backups.store_id
+            chosen = [catalog.chains.find(name, store_id=store_id) for name in names]
+            for name, backup in zip(names, chosen, strict=True):
+                warn_of_skipped((), catalog.choice_warnings(backup, name, store_id=store_id))
             found = {backup.name: backup.marks for backup in chosen}
             for name, marks in found.items():
                 # Before the first one is changed: it is all of them or none.

@@ -85,8 +85,9 @@ def merge(
     """Merge a chain and say what came of it."""
     from bkctl.maintain.merge.merge import MergeRequest, plan_merge
 
+    cipher = encryption.cipher()
     request = MergeRequest(
-        storage=backups.spec(),
+        storage=backups.spec(cipher),
         chain=chain,
         store_id=backups.store_id,
         name=name,
@@ -96,7 +97,7 @@ def merge(
         resume=resume,
         rate_limit=options.bytes_a_second(rate_limit),
         work_dir=work_dir,
-        cipher=encryption.cipher(),
+        cipher=cipher,
         allow_gaps=allow_gaps,
         wait_lock=wait_lock or 0,
     )

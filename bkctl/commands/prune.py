@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands import options
 from bkctl.commands.amounts import duration
+from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.file_options import GroupReadable
 from bkctl.commands.grouping import Group
 from bkctl.commands.output_options import Output
@@ -26,6 +27,11 @@ judged apart, by the UTC time at which they end; the newest of each always stays
 those of which files are missing, those whose base is missing and those that end in the future stay
 too, until bkctl delete removes them; and what the storage keeps from deletion, until it does not.
 With --store-id, only what is of that store goes.
+
+A backup that br took is removed only in favor of backups that have all of its tables, unless a DDL
+job shows that the missing tables were dropped. Only br's incremental backups and those of the
+entire cluster contain DDL jobs; without them, add --assume-dropped. A br log backup is never
+pruned.
 
 A run that failed or was killed can be resumed, so what it left stays until nothing was written
 there for --leftovers-after. What is neither bkctl's nor br's is never touched.
@@ -116,6 +122,13 @@ LeftoversAfter = Annotated[
         help="Remove unfinished runs after SPAN without change; until then --resume can use them.",
     ),
 ]
+AssumeDropped = Annotated[
+    bool,
+    options.option(
+        "--assume-dropped",
+        help="Treat a table as dropped if a newer br backup has its database but not the table.",
+    ),
+]
 
 
 def prune(
@@ -123,9 +136,11 @@ def prune(
     backups: Backups,
     keep: Keep,
     leftovers_after: LeftoversAfter = "7d",
+    assume_dropped: AssumeDropped = False,
     dry_run: DryRun = False,
     wait_lock: WaitLock = None,
     group_readable: GroupReadable = False,
+    encryption: Encryption,
     output: Output,
 ) -> None:
     """Remove old backups and leftovers."""
@@ -138,10 +153,17 @@ def prune(
     def document(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, object]:
         return prune_document(plan, policy, after, removed)
 
-    with backups.open() as storage:
+    with backups.open(encryption.optional_cipher()) as storage:
 
         def make_plan() -> PrunePlan:
-            return plan_prune(storage, policy, after, time.time(), store_id=backups.store_id)
+            return plan_prune(
+                storage,
+                policy,
+                after,
+                time.time(),
+                store_id=backups.store_id,
+                assume_dropped=assume_dropped,
+            )
 
         if dry_run:
             tell_removal(make_plan, document, as_json=output.json)

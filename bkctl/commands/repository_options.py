@@ -14,6 +14,7 @@ from bkctl.commands.storage_url import typed_storage
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import Storage
     from bkctl.storage.url import StorageSpec
 
@@ -28,15 +29,15 @@ class Repository(Group, frozen=True):
         ),
     ] = None
 
-    def spec(self) -> StorageSpec:
-        """Where it is; UsageError where that is not said, or no place."""
-        return typed_storage(required("--storage", self.storage))
+    def spec(self, cipher: Cipher | None = None) -> StorageSpec:
+        """Parse the URL, or raise UsageError. `cipher` is for metadata that br encrypted."""
+        return typed_storage(required("--storage", self.storage), cipher)
 
-    def open(self) -> AbstractContextManager[Storage]:
+    def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:
         """Open it for a while."""
         from bkctl.storage.url import open_storage
 
-        return open_storage(self.spec())
+        return open_storage(self.spec(cipher))
 
 
 OfStore = Annotated[

@@ -31,6 +31,7 @@ from bkctl.commands.output_options import Output
 from bkctl.commands.restore_as_new import put_back
 from bkctl.commands.restore_cluster import IntoCluster, into_cluster, tell_restore
 from bkctl.commands.restore_tidb import IntoTidb, into_tidb
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.commands.table_names import know_tables
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.errors import UsageError
@@ -166,7 +167,7 @@ def restore(
     cipher = encryption.cipher()
     first, last = _window(keys, backups, backup or name, cipher)
     request = RestoreRequest(
-        storage=backups.spec(),
+        storage=backups.spec(cipher),
         target=Path() if pd is not None else required("--to", directory.to),
         name=backup or name,
         at=backups.at,
@@ -217,14 +218,14 @@ def _window(
     if keys.named:
         from bkctl.repository.reading import open_chain
 
-        with backups.open() as storage:
+        with backups.open(cipher) as storage:
             reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
             return keys.window_by(reader.named_keys(*keys.named))
     if keys.keyspace is None:
         return keys.window()
     from bkctl.repository.catalog import read_catalog
 
-    with backups.open() as storage:
+    with backups.open(cipher) as storage:
         chain = read_catalog(storage).resolve(
             name, backups.at, prefer_whole=True, store_id=backups.store_id
         )
@@ -288,9 +289,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
 def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     from bkctl.repository.archive.coverage import KeySet
 
-    for name in plan.damaged_newer:
-        message = f"backup {name} is damaged and was passed over; see bkctl list"
-        log.warning("damaged_backup", message, name=name)
+    warn_of_skipped(plan.damaged_newer, plan.warnings)
     if plan.holes or plan.uncovered or plan.limited_to:
         know_tables(request.storage, plan.chain[-1].name, request.cipher)
     for hole in plan.holes:

@@ -13,6 +13,7 @@ from bkctl.commands.amounts import size
 from bkctl.commands.grouping import Group
 from bkctl.commands.options import ProgressMode, option
 from bkctl.commands.restore_as_new import AsNew
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui import log
@@ -157,6 +158,7 @@ def into_cluster(
     document["settings"] = (
         restore_settings.build_document(settings, dry_run=dry_run) if settings else None
     )
+    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     tell_restore(document, result.plan, result.findings, failures)
     if as_json:
         print_json(document)

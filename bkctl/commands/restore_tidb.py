@@ -13,6 +13,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.grouping import Group
 from bkctl.commands.options import option
 from bkctl.commands.restore_cluster import only_if_given, tell_restore
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.process.files.small import read_small
@@ -114,6 +115,7 @@ def into_tidb(
         result = restore_tables(tables, lambda message: log.warning("cluster", message))
         interrupts.settle()
     document = _document(request, result, dry_run=dry_run)
+    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     tell_restore(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: is not restored: {each.left_out}")

@@ -66,7 +66,7 @@ def scan(
     check_choice(backup, backups.at)
     keys.check_in_backup()  # what is wrong is told before anything is read
     cipher = encryption.cipher()
-    with backups.open() as storage:
+    with backups.open(cipher) as storage:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
         warn(reader)
         if keys.named:

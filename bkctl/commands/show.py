@@ -8,8 +8,10 @@ from typing import Annotated
 import typer
 
 from bkctl.commands import page_options
+from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
+from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.ui import naming
 from bkctl.ui.output import Page, print_json
 
@@ -36,6 +38,7 @@ def show(
     name: Name = "latest",
     backups: Backups,
     html: page_options.Html = None,
+    encryption: Encryption,
     output: Output,
 ) -> None:
     """Show one backup."""
@@ -43,9 +46,10 @@ def show(
     from bkctl.ui import backups as pages
 
     page_options.check_page(html)
-    with backups.open() as storage:
+    with backups.open(encryption.optional_cipher()) as storage:
         details = inspect_backup(storage, name, backups.store_id)
         url = storage.url
+    warn_of_skipped((), details.warnings)
     if output.json:
         print_json(pages.details_document(details))
     naming.use(details.tables)

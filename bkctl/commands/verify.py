@@ -40,9 +40,9 @@ if TYPE_CHECKING:
 
 HELP = """\
 \b
---level size    every file is there with its size, and none is unknown;
-                backupmeta, report.json and the folder agree; what it
-                builds on is there, too
+--level size    every file is there with its size; backupmeta and
+                report.json agree; the base backups are there, too.
+                Other files in the directory are a notice, not an error
 --level sha256  also the SHA-256 of every file (the default)
 --level deep    also every block and record: checksums, order, ranges,
                 timestamps, counts, crc64xor, and long values
@@ -65,6 +65,9 @@ what fewer than a majority of a region's voters have).
 With --subset 2/7, only the second of seven parts of each backup's files is read. Parts have about
 as many bytes each, and a file stays in its own: seven runs read all. With --subset 5%, it is the
 next 5% each day. Descriptions, names and sizes are checked of all files all the same.
+
+For a br log backup, verify reports the time range and checks the presence and the size of the data
+files, at every level.
 
 With --all or several names, --json prints a list. With --store-id, the newest or --all are those of
 one store.
@@ -149,8 +152,8 @@ def verify(
     load = region_map_loader(region_map or "store", pd=pd, tls=secured)
     safe_point = partial(_safe_point, gc_safe_point, pd, secured)
     store = _against(openings, region_map, load, access.allow_minority, safe_point)
-    spec = backups.spec()
     cipher = encryption.cipher()
+    spec = backups.spec(cipher)
     found: list[Verification] = []
     count = bounded_jobs(jobs)
     with Verifier(spec, level, count, cipher, allow_gaps=allow_gaps, subset=part) as verifier:
@@ -289,6 +292,8 @@ def _print(page: Page, found: Verification) -> None:
     for error in found.errors[:_MAX_SHOWN]:
         page.line(f"  error: {with_names(str(error))}")
     _print_rest(page, len(found.errors) - _MAX_SHOWN)
+    for notice in found.notices:
+        page.line(f"  notice: {notice}")
     for hole in found.holes if found.status != "damaged" else ():
         page.line(f"  gap: {with_names(str(hole))}")
     if found.uncovered:

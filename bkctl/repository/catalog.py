@@ -23,7 +23,8 @@ from bkctl.repository.archive.names import (
     REPOSITORY_LOCK_NAME,
     check_backup_name,
 )
-from bkctl.repository.chain import Chains
+from bkctl.repository.chain import Chains, check_has_snapshot
+from bkctl.repository.latest import scope_warnings
 from bkctl.repository.summary import BackupState, BackupSummary, damaged, summarize
 from bkctl.storage.base import ObjectInfo, Storage, read_many
 
@@ -92,7 +93,37 @@ class Catalog(Struct, frozen=True):
             backup = chains.find_at(at, prefer_whole=prefer_whole, store_id=store_id)
         else:
             backup = chains.find(name or "latest", prefer_whole=prefer_whole, store_id=store_id)
+        check_has_snapshot(self.url, backup)
         return self.chains.chain_of(backup)
+
+    def choice_warnings(
+        self,
+        chosen: BackupSummary,
+        name: str | None = None,
+        at: int | None = None,
+        *,
+        store_id: int | None = None,
+    ) -> tuple[str, ...]:
+        """Return warnings about the backups that `latest` or `at` skipped in favor of `chosen`.
+
+        They name backups of other scopes, and encrypted ones. There are none if `name` chose it.
+        """
+        if name not in (None, LATEST):
+            return ()
+        candidates = [
+            backup
+            for backup in self.chains.oldest_first
+            if backup.is_whole
+            and backup.facts.mode == chosen.facts.mode
+            and (store_id is None or backup.is_of(store_id))
+            and (backup.facts.end_ts or 0) <= (at or MAX_TS)
+        ]
+        encrypted = (
+            f"backup {backup.name} was skipped and may be newer: it is {backup.remark}"
+            for backup in self.backups
+            if backup.state is BackupState.ENCRYPTED
+        )
+        return (*scope_warnings(chosen, candidates), *encrypted)
 
     def passed_over(
         self,
@@ -113,6 +144,11 @@ class Catalog(Struct, frozen=True):
             and (store_id is None or backup.facts.store_id in (None, store_id))
             and (backup.facts.end_ts is None or end_ts < backup.facts.end_ts <= (at or MAX_TS))
         )
+
+
+def skipped_warning(name: str) -> str:
+    """Return the warning about a corrupt backup that may be newer than the chosen one."""
+    return f"backup {name} is damaged and was passed over; see bkctl list"
 
 
 def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:

@@ -3,21 +3,22 @@
     full (0, A]  <-  incremental (A, B]  <-  incremental (B, C]
 
 An incremental names its base, which may have been merged since. One taken by hand may name none:
-then that is a backup of the same data that ends exactly where it starts. Several may build on one,
-so chains form trees. One whose base is missing is an orphan: it restores to nothing.
+then that is a backup of the same data that ends exactly where it starts. br never names one, and
+may have backed up several databases at that timestamp, so their scopes decide. Several may build on
+one, so chains form trees. One whose base is missing is an orphan: it restores to nothing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from difflib import get_close_matches
-from functools import partial
 
 from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.repository.archive.names import LATEST
+from bkctl.repository.latest import check_unambiguous, store_states, without_br_subsets
 from bkctl.repository.summary import BackupFacts, BackupState, BackupSummary
 
 
@@ -35,6 +36,7 @@ class Chains:
     def __init__(self, where: str, backups: Iterable[BackupSummary]) -> None:
         self._where = where
         self._by_name = {backup.name: backup for backup in sorted(backups, key=_age_order)}
+        self._states = store_states(each for each in self._by_name.values() if each.is_complete)
         self._bases: dict[str, BackupSummary] = {}
         self._orphans: set[str] = set()
         self._ending: dict[int | None, list[BackupSummary]] = {}
@@ -65,7 +67,11 @@ class Chains:
             named = [base for base in bases if _is_named(base, facts)]
             # Only releases that went by the end alone took any that ends there for the one named.
             bases = named if named or facts.base_end_ts or facts.has_plain_pairs else bases
-        return max(bases, key=partial(self._preference, named=facts.base)) if bases else None
+        return max(
+            bases,
+            key=lambda base: (_scope_fit(base.facts, facts), self._preference(base, facts.base)),
+            default=None,
+        )
 
     def _preference(
         self, base: BackupSummary, named: str = ""
@@ -119,6 +125,8 @@ class Chains:
         if backup.name in self._orphans:
             first = chain[0].facts
             wanted = first.base or f"one that ends at {first.start_ts}"
+            if first.br_tables is not None:
+                wanted = f"a backup of {first.br_tables.describe()} that ends at {first.start_ts}"
             named = self._by_name.get(first.base)
             if named is not None and named.is_complete:
                 wanted += " as it was before that was taken anew"
@@ -165,6 +173,10 @@ class Chains:
             )
         return backup
 
+    def store_state(self, backup: BackupSummary) -> int:
+        """Rank a backup among those with the same commits; see `store_states`."""
+        return self._states.get(backup.name, 0)
+
     def find_at(
         self, ts: int, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
@@ -189,7 +201,12 @@ class Chains:
 
     def _order(self, backup: BackupSummary) -> tuple[object, ...]:
         facts = backup.facts
-        return (facts.reach, backup.as_of, facts.end_ts or 0, *self._preference(backup))
+        recency = facts.reach, self.store_state(backup), backup.as_of, facts.end_ts or 0
+        return (
+            *recency,
+            len(facts.br_tables.tables if facts.br_tables else ()),
+            self._preference(backup),
+        )
 
     def _complete(self, store_id: int | None) -> list[BackupSummary]:
         complete = [backup for backup in self._by_name.values() if backup.is_whole]
@@ -201,6 +218,7 @@ class Chains:
                     f"{there_is_none} but {partial[-1]}, which is partial; give its name"
                 )
             for backup in self._by_name.values():
+                check_has_snapshot(self._where, backup)
                 if backup.state is BackupState.DAMAGED:
                     raise DamagedBackupError(f"{there_is_none}; {backup.name} is damaged")
             raise UsageError(f"{there_is_none}; check the URL")
@@ -220,7 +238,8 @@ class Chains:
 
     def _newest(self, backups: list[BackupSummary], prefer_whole: bool) -> BackupSummary:
         if prefer_whole:
-            backups = [each for each in backups if not each.facts.is_limited] or backups
+            backups = [each for each in backups if not each.facts.scope.has_own_limits] or backups
+        backups = without_br_subsets(backups)
         # What lacks some of what it was asked for is no newer state of the rest.
         backups = [each for each in backups if not each.facts.is_lacking] or backups
         stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
@@ -232,7 +251,32 @@ class Chains:
                 f"{self._where}: holds backups of several stores ({shown}); "
                 f"choose one {by_store}by its name"
             )
-        return max(backups, key=self._order)
+        newest = max(backups, key=self._order)
+        check_unambiguous(self._where, newest, backups)
+        return newest
+
+
+def check_has_snapshot(where: str, backup: BackupSummary) -> None:
+    """Raise UsageError for a log backup, and for a backup whose metadata needs another key."""
+    if backup.state is BackupState.ENCRYPTED:
+        raise UsageError(f"{where}: backup {backup.name} is {backup.remark}")
+    if backup.state is BackupState.LOG:
+        raise UsageError(
+            f"{where}: {backup.name} is a br log backup, which contains only changes. Apply it "
+            "with br restore point, or specify a full or incremental backup"
+        )
+
+
+def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
+    """Rank a possible base: by how few tables it is missing, then by having the same scope."""
+    tables, theirs = facts.br_tables, base.br_tables
+    if tables is None:
+        return -(theirs is not None), base.tables == facts.tables
+    if theirs is None:
+        return -len(tables.tables) * bool(base.tables), False
+    ids = theirs.physical_ids
+    missing = sum(table.id not in ids for table in tables.tables_needing_base())
+    return -missing, theirs.databases == tables.databases
 
 
 def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
@@ -261,6 +305,7 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
         and _agree(one.cluster_id, other.cluster_id)
         and _agree(one.store_id, other.store_id)
         and _agree(one.window, other.window)
+        and (not (one.br_tables and other.br_tables) or other.br_tables.can_follow(one.br_tables))
         and (one.mode != "raw" or (one.cf or "default") == (other.cf or "default"))
     )
 

@@ -58,7 +58,7 @@ class ChainRecords:
         def describe(name: str) -> tuple[BackupDir, BackupMeta, ChainLink]:
             backup_dir = open_backup(storage, name)
             meta, report = backup_dir.read_meta(), backup_dir.read_report()
-            return backup_dir, meta, link_of(name, meta, report, None)
+            return backup_dir, meta, link_of(backup_dir, meta, report, None)
 
         described = read_many(describe, names)
         usable = chain_coverage([link for _, _, link in described]).usable

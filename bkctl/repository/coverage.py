@@ -5,18 +5,20 @@
     incr 2    covers A B*    whole for A B; B was taken in full again, and replaces what was before
 
 A key that is taken from a timestamp on is whole only if the backup before ends there and is whole
-for it. Backups that do not say what they covered, br's for one, count as covering what they were
-asked for.
+for it. A backup of tables that br took covers these tables, and no other keys. Other backups that
+do not say what they covered count as covering what they were asked for.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import reduce
+from functools import partial, reduce
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.errors import CorruptionError
+from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import (
     ALL_KEYS,
     NO_KEYS,
@@ -26,14 +28,19 @@ from bkctl.repository.archive.coverage import (
     KeySet,
     UncoveredKeys,
 )
+from bkctl.repository.archive.layout import is_by_br_of_tables
 from bkctl.repository.archive.meta import BackupMeta
 from bkctl.repository.archive.report import Report, StoreLineage
+from bkctl.repository.archive.table_scope import TableScope, keys_of_ids, read_table_scope
 from bkctl.repository.archive.through import NOT_COMPLETE, Through, told_through
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage, read_many
+from bkctl.store.ident import API_V2
 
 _OWN_WRITER = "bkctl "
+_KEYSPACE_SIZE = 4
+_BACKFILLED = "a DDL job was writing them while its base backup was taken"
 _NO_REPORT = "its report.json is missing, which says what else it covered"
 
 
@@ -41,6 +48,8 @@ class ChainLink(Struct, frozen=True):
     """One backup of a chain: what it covered, through when, and what it was asked for.
 
     `lineages` are those of the stores that it was taken of, `contents` tell what its chain shows.
+    `is_of_tables` marks a backup of br, whose `window` is the keys of its tables. `possibly_new`
+    pairs the keys of a table with those of its partitions that may be newer than the base backup.
     """
 
     name: str
@@ -49,6 +58,8 @@ class ChainLink(Struct, frozen=True):
     uncovered: tuple[UncoveredKeys, ...] = ()
     lineages: tuple[StoreLineage, ...] = ()
     contents: tuple[Content, ...] = ()
+    is_of_tables: bool = False
+    possibly_new: tuple[tuple[KeySet, KeySet], ...] = ()
 
     @property
     def keys(self) -> KeySet:
@@ -82,7 +93,8 @@ class ChainCoverage(Struct, frozen=True):
 
     `usable` is, for each backup, for which keys its files count; `holes` what the chain has
     something of and is not whole for; `uncovered` what it was asked for and never had. `through`
-    tells through when it has all that the cluster acknowledged.
+    tells through when it has all that the cluster acknowledged. `scope` is the keys of the tables
+    if br took the last backup, and otherwise all keys.
     """
 
     whole: KeySet
@@ -90,12 +102,22 @@ class ChainCoverage(Struct, frozen=True):
     holes: tuple[Hole, ...]
     uncovered: KeySet
     through: Through = NOT_COMPLETE
+    scope: KeySet = ALL_KEYS
 
 
 def link_of(
-    name: str, meta: BackupMeta, report: Report | None, window: KeyRange | None
+    backup_dir: BackupDir, meta: BackupMeta, report: Report | None, window: KeyRange | None
 ) -> ChainLink:
-    """What a backup says, or what tells, of the keys that it covered."""
+    """Return the keys that a backup covered. Raise StorageError."""
+    name = backup_dir.name
+    if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
+        try:
+            tables = read_table_scope(backup_dir, meta.start_version, has_files=bool(meta.files))
+        except CorruptionError:
+            # The catalog and verify report the corrupt schemas. Only the files' keys are certain.
+            tables = TableScope()
+        if tables is not None:
+            return _link_of_tables(name, meta, tables)
     asked = ALL_KEYS if window is None else KeySet.of([window])
     start_ts = meta.start_version
     if report is not None and report.covered is not None:
@@ -120,6 +142,42 @@ def link_of(
     return ChainLink(name, covered, asked, uncovered, report.lineages, report.contents)
 
 
+def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
+    """Return the link of a backup of tables that br took."""
+    first_key = meta.files[0].start_key if meta.files else b""
+    in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
+    keys_of = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
+    ids, ddl = scope.physical_ids, scope.ddl
+    window = keys_of(ids) | KeySet.of(file.keys for file in meta.files)
+    incomplete = keys_of(ids & ddl.incomplete_rows) | KeySet.of(
+        KeyRange(keys.start_key + b"_i", keys.start_key + b"_j")
+        for each in ids & ddl.incomplete_indexes
+        for keys in keys_of((each,)).ranges
+    )
+    new = keys_of(ids & ddl.created) - incomplete
+    parts = ((new, 0), (window - incomplete - new, meta.start_version))
+    covered = tuple(
+        CoveredKeys(keys, start_ts, meta.end_version)
+        for own, start_ts in parts
+        for keys in own.ranges
+    )
+    # An upgrade of TiDB creates system tables without a DDL job.
+    system = keys_of(table.id for table in scope.tables if table.is_system)
+    partitions = (
+        (keys_of((table.id,)), keys_of(set(table.partition_ids) - ddl.exchanged))
+        for table in scope.tables
+        if table.partition_ids
+    )
+    return ChainLink(
+        name,
+        covered,
+        window,
+        tuple(UncoveredKeys(keys, 0, _BACKFILLED) for keys in incomplete.ranges),
+        is_of_tables=True,
+        possibly_new=((NO_KEYS, system), *partitions) if meta.start_version else (),
+    )
+
+
 def _is_own(meta: BackupMeta) -> bool:
     return meta.br_version.startswith(_OWN_WRITER)
 
@@ -138,14 +196,45 @@ class ChainSoFar(Struct, frozen=True):
 
     def then(self, link: ChainLink) -> ChainSoFar:
         """What it comes to with one more backup."""
+        if link.is_of_tables:
+            return self._within(link.window)._then(self._with_new_partitions(link))
+        return self._then(link)
+
+    def _then(self, link: ChainLink) -> ChainSoFar:
         keys, in_full, holes = link.keys, link.in_full, self.all_holes
         since = keys - in_full
         if self.last is not None and (gone := self.whole - keys):
             holes += (_hole(gone, link, self.last),)
         if baseless := since - self.known:
             holes += (_hole(baseless, self.last or link, link),)
+        known = self.known | keys
+        if link.is_of_tables and (incomplete := link.window - known):
+            holes, known = (*holes, _hole(incomplete, link, link)), link.window
         whole = in_full | (since & self.whole)
-        return ChainSoFar(link, whole, self.known | keys, holes, self.through.after(link.covered))
+        return ChainSoFar(link, whole, known, holes, self.through.after(link.covered))
+
+    def _within(self, keys: KeySet) -> ChainSoFar:
+        """Forget all other keys: their tables were dropped, or are outside the chain's scope."""
+        holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
+        return replace(self, whole=self.whole & keys, known=self.known & keys, all_holes=holes)
+
+    def _with_new_partitions(self, link: ChainLink) -> ChainLink:
+        """Mark as complete in `link` the partitions that were added to tables of the chain."""
+        candidates = KeySet.of(
+            keys
+            for table, partitions in link.possibly_new
+            if all(map(self.whole.has, table.ranges))
+            for keys in partitions.ranges
+        )
+        new = candidates - self.known
+        covered = tuple(
+            replace(each, keys=keys, start_ts=start_ts)
+            for each in link.covered
+            for added in (new.within(each.keys),)
+            for part, start_ts in ((added, 0), (KeySet((each.keys,)) - added, each.start_ts))
+            for keys in part.ranges
+        )
+        return replace(link, covered=covered)
 
     @property
     def holes(self) -> tuple[Hole, ...]:
@@ -167,7 +256,10 @@ def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     for link in reversed(links):
         usable.append(left)
         left -= link.in_full
-    return ChainCoverage(end.whole, tuple(usable[::-1]), end.holes, end.uncovered, end.through)
+    scope = end.last.window if end.last is not None and end.last.is_of_tables else ALL_KEYS
+    return ChainCoverage(
+        end.whole, tuple(usable[::-1]), end.holes, end.uncovered, end.through, scope
+    )
 
 
 def _hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
@@ -191,6 +283,6 @@ def read_links(storage: Storage, chain: Iterable[BackupSummary]) -> list[ChainLi
     def read(backup: BackupSummary) -> ChainLink:
         backup_dir = open_backup(storage, backup.name)
         meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        return link_of(backup.name, meta, report, backup.facts.window)
+        return link_of(backup_dir, meta, report, backup.facts.window)
 
     return read_many(read, chain)

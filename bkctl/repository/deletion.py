@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from bkctl.errors import RepositoryLockedError, UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.names import LATEST
 from bkctl.repository.catalog import Catalog, read_catalog
 from bkctl.repository.chain import Chains
@@ -22,6 +21,8 @@ from bkctl.repository.prune import (
     PrunePlan,
     check_is_repository,
     is_part_at_work,
+    kind_of,
+    list_removal,
     what_is_unfinished,
 )
 from bkctl.repository.retention import why_not_restorable
@@ -123,7 +124,8 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
 
 
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
-    objects = BackupDir(storage, backup.name).list_files()
+    removal = list_removal(storage, backup.name)
+    objects = removal.present
     if held := why_held(storage, objects, now):
         raise UsageError(f"{storage.url}: {backup.name} is {held}; nothing was deleted")
     if backup.state is BackupState.UNFINISHED:
@@ -134,5 +136,5 @@ def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> De
                 "minutes ago; try again when that run has ended"
             )
     else:
-        kind = Kind.BACKUP if backup.is_complete else Kind.DAMAGED
-    return Decision(backup, kind, False, (why,), len(objects), sum(info.size for info in objects))
+        kind = kind_of(backup)
+    return removal.decide(backup, kind, why)

@@ -49,6 +49,7 @@ class BackupDetails(Struct, frozen=True):
     table_format: TableFormat | None
     format_remark: str
     tables: TableNames | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> BackupDetails:
@@ -86,6 +87,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
         table_format=table_format,
         format_remark=remark,
         tables=named_tables(backup_dir, meta),
+        warnings=catalog.choice_warnings(summary, name, store_id=store_id),
     )
 
 

@@ -10,11 +10,18 @@ from msgspec import Struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
 from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.layout import is_own, layout_of, least_br, start_of
+from bkctl.repository.archive.layout import (
+    is_by_br_of_tables,
+    is_own,
+    layout_of,
+    least_br,
+    start_of,
+)
 from bkctl.repository.archive.meta import PARTIAL_RESULT
 from bkctl.repository.archive.names import META_NAME
 from bkctl.repository.archive.report import KeyRange
 from bkctl.repository.archive.schema_message import SchemaEntry
+from bkctl.repository.archive.table_scope import TableScope, read_table_scope
 from bkctl.repository.contents import Totals, parse_origin
 
 _MAX_FAMILIES = 64
@@ -28,7 +35,8 @@ class MetaFigures(Struct, frozen=True):
     that which all files are named after, None if there is no such. `layout` is one of
     `bkctl.repository.archive.layout`, `least_br` the oldest version of br that reads it, if not all
     do. One that `is_partial` lacks keys that its store had lost; one that `is_own` is bkctl's.
-    `sha256` is backupmeta's.
+    `sha256` is backupmeta's. `tables` is the scope of a backup of tables that br took. `is_log`
+    marks br's log backup, which has a start but no end.
     """
 
     cluster_id: int
@@ -46,6 +54,8 @@ class MetaFigures(Struct, frozen=True):
     is_own: bool = False
     api_version: int = 0
     sha256: bytes = b""
+    tables: TableScope | None = None
+    is_log: bool = False
 
 
 def read_figures(backup_dir: BackupDir) -> MetaFigures:
@@ -54,6 +64,11 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
     head, sha256 = backup_dir.walk_meta(sums)
     if sums.has_twins():
         raise CorruptionError(f"{backup_dir.where}: {META_NAME}: names a file twice")
+    by_br = is_by_br_of_tables(head.br_version, is_raw_kv=head.is_raw_kv, is_txn_kv=head.is_txn_kv)
+    is_log = by_br and bool(head.start_version) and not (head.end_version or sums.files)
+    tables = None
+    if by_br and not is_log:
+        tables = read_table_scope(backup_dir, start_of(head), has_files=bool(sums.files))
     return MetaFigures(
         cluster_id=head.cluster_id,
         start_version=start_of(head),
@@ -63,13 +78,16 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
         totals=Totals(sums.files, sums.total_kvs, sums.total_bytes, sums.size),
         families=tuple(sorted(sums.families)),
         window=sums.window if sums.raw_ranges == 1 else None,
-        store_id=sums.stores.pop() if len(sums.stores) == 1 else None,
+        # br backs up a cluster, even if the leaders of a few tables are all on one store.
+        store_id=sums.stores.pop() if len(sums.stores) == 1 and tables is None else None,
         layout=layout_of(head),
         least_br=least_br(layout_of(head), has_bare_database=sums.has_bare_database),
         is_partial=head.backup_result == PARTIAL_RESULT,
         is_own=is_own(head.br_version),
         api_version=head.api_version,
         sha256=sha256,
+        tables=tables,
+        is_log=is_log,
     )
 
 
@@ -102,8 +120,6 @@ class _Sums:
         self.total_bytes += file.total_bytes
         self.size += file.size
         if len(self.stores) < 2:
-            # A folder for each store is br's way, whose archives are of a cluster: incremental
-            # backups of a store do not build on them, as they lack all keys but tables'.
             origin = parse_origin(file.name.rpartition("/")[2])
             self.stores.add(origin.store_id if origin else None)
 

@@ -11,6 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from bkctl.errors import CorruptionError
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage, read_many
@@ -35,10 +36,18 @@ def find_lacking(storage: Storage, backups: Iterable[BackupSummary]) -> dict[str
 def _what_is_missing(storage: Storage, backup: BackupSummary) -> str:
     """What a backup lacks of its files; empty if it has as many and as much as it describes."""
     facts = backup.facts
-    files = open_backup(storage, backup.name).list_files()
+    backup_dir = open_backup(storage, backup.name)
+    files = backup_dir.list_files()
     sizes = [info.size for info in files if info.name.endswith(_SUFFIX)]
+    if len(sizes) > facts.files or sum(sizes) > facts.size:
+        # Files of an interrupted run must not stand in for missing ones.
+        try:
+            named = {backup_dir.object_name(file.name) for file in backup_dir.read_meta().files}
+        except CorruptionError as e:
+            return str(e)
+        sizes = [info.size for info in files if info.name in named]
     if len(sizes) < facts.files:
         return f"{facts.files - len(sizes)} of its {facts.files} files are missing"
-    if sum(sizes) < facts.size:
+    if facts.files and sum(sizes) < facts.size:
         return f"its files have {sum(sizes)} bytes in all, not {facts.size}: some are cut short"
     return ""

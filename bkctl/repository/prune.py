@@ -16,7 +16,7 @@ cut off, all that looks like a backup is one, with all that it builds on. The ne
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 
 from msgspec import Struct
@@ -25,8 +25,10 @@ from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.names import META_NAME, PARTS_FOLDER
+from bkctl.repository.archive.table_scope import ScopedTable, TableScope
 from bkctl.repository.catalog import Catalog, read_catalog
 from bkctl.repository.chain import Chains
+from bkctl.repository.dropped_tables import DropHistory
 from bkctl.repository.held import why_held
 from bkctl.repository.presence import find_lacking
 from bkctl.repository.retention import Policy, Verdict, judge
@@ -51,6 +53,7 @@ class Decision(Struct, frozen=True):
     """What becomes of one folder, and why.
 
     `objects` and `size` (bytes) are what its removal frees; of what stays, the files of a backup.
+    `other_files` are in the directory of a backup that is removed, but are not its own, and stay.
     """
 
     backup: BackupSummary
@@ -59,6 +62,8 @@ class Decision(Struct, frozen=True):
     reasons: tuple[str, ...]
     objects: int
     size: int
+    other_files: int = 0
+    warning: str = ""
 
     @property
     def name(self) -> str:
@@ -71,6 +76,7 @@ class PrunePlan(Struct, frozen=True):
 
     url: str
     decisions: tuple[Decision, ...]
+    warnings: tuple[str, ...] = ()
 
     @property
     def removals(self) -> tuple[Decision, ...]:
@@ -89,12 +95,14 @@ def plan_prune(
     now: float,
     *,
     store_id: int | None = None,
+    assume_dropped: bool = False,
 ) -> PrunePlan:
     """Decide what is to go; changes nothing.
 
     Unfinished runs go when nothing was written there for `leftovers_after` seconds before `now`
-    (unix seconds). With `store_id`, only what is of that store. Raises UsageError for an empty
-    policy, and where the URL is a single backup.
+    (unix seconds). With `store_id`, only what is of that store. With `assume_dropped`, a table
+    counts as dropped if a newer backup of br has its database without it. Raises UsageError for an
+    empty policy, and where the URL is a single backup.
     """
     if policy.is_empty:
         raise UsageError("nothing says what to keep; give --keep-last or another --keep option")
@@ -110,19 +118,57 @@ def plan_prune(
         for decision in others
         if decision.kind is Kind.LEFTOVER and decision.is_kept
     ]
-    catalog, verdicts = _judge_sound(
-        storage, catalog, lambda chains: judge(chains, policy, staying, store_id, now=now)
-    )
+    history = DropHistory(storage, catalog.backups)
+
+    def was_dropped(table: ScopedTable, backup: BackupSummary) -> bool:
+        databases = (backup.facts.br_tables or TableScope()).database_keys
+        if assume_dropped and table.database.lower() in databases:
+            return True
+        return history.was_dropped(table, backup)
+
+    def judged(chains: Chains, held: Mapping[str, str] | None = None) -> list[Verdict]:
+        return judge(chains, policy, staying, store_id, held, now=now, was_dropped=was_dropped)
+
+    catalog, verdicts = _judge_sound(storage, catalog, judged)
     going = {
-        verdict.backup.name: BackupDir(storage, verdict.backup.name).list_files()
+        verdict.backup.name: list_removal(storage, verdict.backup.name)
         for verdict in verdicts
         if not verdict.is_kept
     }
-    held = {name: why for name, files in going.items() if (why := why_held(storage, files, now))}
+    held = {
+        name: why for name, each in going.items() if (why := why_held(storage, each.present, now))
+    }
     if held:
-        verdicts = judge(catalog.chains, policy, staying, store_id, held, now=now)
-    backups = [_decide(verdict, going.get(verdict.backup.name, ())) for verdict in verdicts]
-    return PrunePlan(catalog.url, (*backups, *others))
+        verdicts = judged(catalog.chains, held)
+    backups = [_decide(verdict, going.get(verdict.backup.name)) for verdict in verdicts]
+    unreadable = (
+        f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
+    )
+    return PrunePlan(catalog.url, (*backups, *others), tuple(unreadable))
+
+
+class Removal(Struct, frozen=True):
+    """The objects that the removal of a backup deletes, and all objects of its directory."""
+
+    own: tuple[ObjectInfo, ...]
+    present: tuple[ObjectInfo, ...]
+
+    def decide(self, backup: BackupSummary, kind: Kind, why: str) -> Decision:
+        """Return the decision to remove `backup`."""
+        size = sum(info.size for info in self.own)
+        others = max(0, len(self.present) - len(self.own))
+        return Decision(backup, kind, False, (why,), len(self.own), size, others)
+
+
+def list_removal(storage: Storage, name: str) -> Removal:
+    """List what the removal of a backup would delete."""
+    backup_dir = BackupDir(storage, name)
+    return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
+
+
+def kind_of(backup: BackupSummary) -> Kind:
+    """Classify a directory that has a backupmeta."""
+    return Kind.DAMAGED if backup.state is BackupState.DAMAGED else Kind.BACKUP
 
 
 def _judge_sound(
@@ -149,14 +195,19 @@ def check_is_repository(storage: Storage) -> None:
         raise UsageError(f"{storage.url}: is a single backup and no repository; nothing to prune")
 
 
-def _decide(verdict: Verdict, objects: Sequence[ObjectInfo]) -> Decision:
-    backup = verdict.backup
-    kind = Kind.BACKUP if backup.is_complete else Kind.DAMAGED
-    if verdict.is_kept:
-        facts = backup.facts
-        return Decision(backup, kind, True, verdict.reasons, facts.files, facts.size)
-    size = sum(info.size for info in objects)
-    return Decision(backup, kind, False, ("no rule keeps it",), len(objects), size)
+def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
+    backup, facts = verdict.backup, verdict.backup.facts
+    if removal is not None and not verdict.is_kept:
+        return removal.decide(backup, kind_of(backup), "no rule keeps it")
+    warning = verdict.warning and (
+        f"backup {backup.name} is kept because {verdict.warning}. If that is due to DROP TABLE and "
+        "not to br's filter, add --assume-dropped"
+    )
+    if backup.state is BackupState.ENCRYPTED:
+        warning = f"backup {backup.name} cannot be pruned: it is {backup.remark}"
+    return Decision(
+        backup, kind_of(backup), True, verdict.reasons, facts.files, facts.size, warning=warning
+    )
 
 
 def _judge_unfinished(
@@ -180,6 +231,8 @@ def _judge_unfinished(
             why = f"begun by {backup.claimed_by}; {why}"
     if not is_kept and (held := why_held(storage, objects, now)):
         is_kept, why = True, held
+    if not is_kept:
+        return list_removal(storage, backup.name).decide(backup, kind, why)
     return Decision(backup, kind, is_kept, (why,), len(objects), sum(info.size for info in objects))
 
 
@@ -216,5 +269,7 @@ def carry_out(storage: Storage, plan: PrunePlan, check: Callable[[], None]) -> I
     check()
     storage.discard_staging("")
     for decision in plan.decisions:
+        if decision.backup.state is BackupState.LOG:
+            continue  # TiKV is writing there.
         if decision.is_kept and (decision.kind is not Kind.OTHER or not decision.objects):
             storage.discard_staging(decision.name)

@@ -44,6 +44,7 @@ from bkctl.repository.catalog import (
     open_backup,
     read_catalog,
     root_name,
+    skipped_warning,
 )
 from bkctl.repository.chain_tables import ChainTables
 from bkctl.repository.contents import family_of_file
@@ -100,7 +101,10 @@ class _Layer(Struct, frozen=True):
 
 
 class ChainReader:
-    """Answers what keys were at a chain's end; `passed_over` names newer, damaged backups."""
+    """Answers what keys were at a chain's end; `passed_over` names newer, damaged backups.
+
+    `warnings` are about other backups that the choice of this chain skipped.
+    """
 
     def __init__(
         self,
@@ -108,14 +112,20 @@ class ChainReader:
         layers: Sequence[_Layer],
         cipher: Cipher | None = None,
         passed_over: tuple[str, ...] = (),
+        warnings: tuple[str, ...] = (),
     ) -> None:
         self._storage, self._layers, self._cipher = storage, layers, cipher
-        self.passed_over = passed_over
+        self.passed_over, self.warnings = passed_over, warnings
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.sha256 for layer in layers)).hexdigest()
         """Another one where one of the backups was taken anew under its name."""
         self._contents = [self._contents_of(layer) for layer in layers]
+
+    @property
+    def all_warnings(self) -> list[str]:
+        """All warnings about backups that the choice of this chain skipped."""
+        return [*map(skipped_warning, self.passed_over), *self.warnings]
 
     @property
     def newest(self) -> tuple[BackupDir, BackupMeta]:
@@ -241,7 +251,7 @@ class ChainReader:
 
     def _link(self, layer: _Layer) -> ChainLink:
         summary = layer.summary or summarize(self._storage, layer.backup_dir)
-        return link_of(layer.backup_dir.name, layer.meta, layer.report, summary.facts.window)
+        return link_of(layer.backup_dir, layer.meta, layer.report, summary.facts.window)
 
     def _why_not(self, raw_key: bytes) -> str:
         report = self._layers[0].report if self.is_partial else None
@@ -250,6 +260,8 @@ class ChainReader:
                 return f"the store had lost it: {each.reason}"
         holes = (hole for hole in self.coverage.holes if raw_key in hole.keys)
         hole = next(holes, None)
+        if hole is None and raw_key not in self.coverage.scope:
+            return "br backed up only tables, and the key belongs to none of them"
         return "" if hole is None else str(hole)
 
     @contextlib.contextmanager
@@ -297,7 +309,8 @@ def open_chain(
             return _layer(open_backup(storage, summary.name), summary)
 
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
-        return ChainReader(storage, read_many(describe, chain), cipher, passed_over)
+        warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id)
+        return ChainReader(storage, read_many(describe, chain), cipher, passed_over, warnings)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -11,6 +11,10 @@ lack some of what they were asked for are a group of their own, as they take no 
     within SPAN                all that ended at most SPAN before the newest
     tags                       all that have one of them, and the newest
 
+br's backups of tables do not record their filter. The rules are therefore applied once more for
+each set of tables, among the backups that have all of these tables, or prove that they were
+dropped.
+
 A backup that one rule keeps is kept, and all that it builds on with it, so no chain is broken and
 the newest of a group always stays. So is one that is pinned. What cannot be restored uses up no
 rule's count, and stays; so does what is partial, as its store was damaged, and what ends in the
@@ -23,11 +27,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
+from functools import partial
 
 from msgspec import Struct
 
 from bkctl.codec.tso import compose, to_datetime
 from bkctl.repository.archive.report import KeyRange
+from bkctl.repository.archive.table_scope import ScopedTable, TableScope, describe_tables
 from bkctl.repository.chain import Chains
 from bkctl.repository.summary import BackupState, BackupSummary
 
@@ -51,11 +57,19 @@ class Policy(Struct, frozen=True):
         return self == Policy()
 
 
+WasDropped = Callable[[ScopedTable, BackupSummary], bool]
+"""Determines whether a table that is missing in a backup had been dropped by then."""
+
+
 class Verdict(Struct, frozen=True):
-    """Whether a backup is to be kept, and why; one that is to go has no reasons."""
+    """Whether a backup is to be kept, and why; one that is to go has no reasons.
+
+    `warning` is set if it stays only for tables that are missing in newer backups of its databases.
+    """
 
     backup: BackupSummary
     reasons: tuple[str, ...]
+    warning: str = ""
 
     @property
     def is_kept(self) -> bool:
@@ -73,6 +87,8 @@ class Group(Struct, frozen=True):
     window: KeyRange | None
     tables: str
     is_lacking: bool
+    br_scope: str = ""
+    """`cluster` or `selected` for br's backups of tables."""
 
     @classmethod
     def of(cls, backup: BackupSummary) -> Group:
@@ -86,6 +102,11 @@ class Group(Struct, frozen=True):
             facts.window,
             facts.tables,
             facts.is_lacking,
+            ""
+            if facts.br_tables is None
+            else "selected"
+            if facts.scope.is_br_subset
+            else "cluster",
         )
 
 
@@ -113,6 +134,7 @@ def judge(
     held: Mapping[str, str] | None = None,
     *,
     now: float = math.inf,
+    was_dropped: WasDropped = lambda table, backup: False,
 ) -> list[Verdict]:
     """Judge the finished backups, oldest first, no backup before what it builds on.
 
@@ -132,10 +154,14 @@ def judge(
             if backup.marks.is_pinned:
                 reasons[backup.name] = ["pinned"]
             groups.setdefault(Group.of(backup), []).append(backup)
+    warnings: dict[str, str] = {}
     for backups in groups.values():
-        backups.sort(key=_newness, reverse=True)
+        backups.sort(key=partial(_newness, chains), reverse=True)
         for backup, why in _kept_by_rules(backups, policy):
             reasons.setdefault(backup.name, []).append(why)
+        for backup, why, warning in _kept_for_tables(backups, policy, was_dropped):
+            if backup.name not in reasons:
+                reasons[backup.name], warnings[backup.name] = [why], warning
     for backup in unfinished:
         base = chains.find_base(backup)
         if base is not None:
@@ -147,7 +173,39 @@ def judge(
         base = chains.base_of(backup)
         if backup.name in reasons and base is not None:
             reasons.setdefault(base.name, []).append(f"{backup.name} builds on it")
-    return [Verdict(backup, tuple(reasons.get(backup.name, ()))) for backup in finished]
+            warnings.pop(base.name, None)
+    return [
+        Verdict(backup, tuple(reasons.get(backup.name, ())), warnings.get(backup.name, ""))
+        for backup in finished
+    ]
+
+
+def _kept_for_tables(
+    newest_first: list[BackupSummary], policy: Policy, was_dropped: WasDropped
+) -> Iterator[tuple[BackupSummary, str, str]]:
+    """Apply the rules to each scope of br's backups, among the backups that cover that scope.
+
+    Yield each backup that is kept, the reason, and a warning if a table may have been dropped.
+    """
+    scopes = {scope.tables: scope for each in newest_first if (scope := each.facts.br_tables)}
+    for scope in scopes.values():
+        covering: list[BackupSummary] = []
+        warning, is_newer = "", True
+        for backup in newest_first:
+            theirs = backup.facts.br_tables or TableScope()
+            # Only a newer backup can be missing a table because it was dropped.
+            is_newer = is_newer and theirs.tables != scope.tables
+            missing = [
+                table
+                for table in scope.tables_not_in(theirs)
+                if not (is_newer and was_dropped(table, backup))
+            ]
+            if not missing:
+                covering.append(backup)
+            elif is_newer and not warning and theirs.database_keys == scope.database_keys:
+                warning = f"the newer backup {backup.name} does not have {describe_tables(missing)}"
+        for backup, why in _kept_by_rules(covering, policy, keeps_oldest=False):
+            yield backup, f"{why} for {scope.describe()}", warning
 
 
 def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None, now: float) -> str:
@@ -165,6 +223,10 @@ def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None,
 
 def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
     """Why nothing can be restored from a finished backup; empty if something can."""
+    if backup.state is BackupState.LOG:
+        return "a br log backup, never pruned; br log truncate shortens it"
+    if backup.state is BackupState.ENCRYPTED:
+        return backup.remark
     if not backup.is_complete:
         return f"damaged, never removed: {backup.remark or 'it cannot be read'}"
     if chains.is_orphan(backup):
@@ -175,14 +237,14 @@ def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
     return ""
 
 
-def _newness(backup: BackupSummary) -> tuple[int, int, int, bool, float, str]:
+def _newness(chains: Chains, backup: BackupSummary) -> tuple[object, ...]:
     """Of backups that end together a full one counts as the newest: it needs no other."""
-    is_full = backup.facts.kind != "incr"
-    return _reach(backup), backup.as_of, _end_ts(backup), is_full, backup.created, backup.name
+    recency = _reach(backup), chains.store_state(backup), backup.as_of, _end_ts(backup)
+    return *recency, backup.facts.kind != "incr", backup.created, backup.name
 
 
 def _kept_by_rules(
-    newest_first: list[BackupSummary], policy: Policy
+    newest_first: list[BackupSummary], policy: Policy, *, keeps_oldest: bool = True
 ) -> Iterator[tuple[BackupSummary, str]]:
     periods = (
         ("daily", policy.daily, _day),
@@ -202,7 +264,7 @@ def _kept_by_rules(
         for number, (period, backup) in enumerate(kept.items(), 1):
             yield backup, f"{name} {number} of {count} ({period})"
         names = {backup.name for backup in kept.values()}
-        if len(kept) < count and newest_first[-1].name not in names:
+        if keeps_oldest and len(kept) < count and newest_first[-1].name not in names:
             yield newest_first[-1], f"oldest, while {name} is below {count}"
         # Deletes leave nothing that would prove a later time: each night may have another state.
         unproven = [

@@ -29,6 +29,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.keys import MAX_TS
 from bkctl.repository.archive.backup_dir import DELETED_FIELD, BackupDir
 from bkctl.repository.archive.coverage import KeySet
+from bkctl.repository.archive.encrypted_meta import EncryptedMetaError, key_problem
 from bkctl.repository.archive.marks import NO_MARKS, UNREADABLE, Marks, read_marks
 from bkctl.repository.archive.names import (
     KEY_CHECK_SETTING,
@@ -37,10 +38,13 @@ from bkctl.repository.archive.names import (
     PARTS_FOLDER,
     REPORT_NAME,
 )
-from bkctl.repository.archive.report import MODES, KeyRange, Report
+from bkctl.repository.archive.report import MODES, KeyRange, Report, StoreSequence
+from bkctl.repository.archive.table_scope import TableScope
 from bkctl.repository.archive.through import told_through
 from bkctl.repository.figures import MetaFigures, read_figures
+from bkctl.repository.log_backup import read_log_range
 from bkctl.repository.running import is_running
+from bkctl.repository.scope import BackupScope
 from bkctl.storage.base import Storage
 from bkctl.store.ident import API_V1, API_V1TTL
 
@@ -57,6 +61,10 @@ class BackupState(str, Enum):
     COMPLETE = "complete"
     UNFINISHED = "unfinished"
     DAMAGED = "damaged"
+    ENCRYPTED = "encrypted"
+    """br encrypted its metadata, and the key is missing or wrong."""
+    LOG = "log"
+    """br's log backup, which belongs to no chain."""
 
 
 class Claim(Struct, frozen=True):
@@ -106,6 +114,7 @@ class BackupFacts(Struct, frozen=True):
     `through` is the TSO up to which what is restored from it has all that the cluster acknowledged:
     0 where it lacks any, None where nothing is known to speak against its end. `tables` are the
     filters that it was limited by, `key_check` tells the key that it is encrypted with from others.
+    `br_tables` are the tables of a backup that br took, `sequences` the state of the stores.
     """
 
     mode: str = ""
@@ -133,6 +142,13 @@ class BackupFacts(Struct, frozen=True):
     tables: str = ""
     key_check: str = ""
     api_version: int | None = None
+    br_tables: TableScope | None = None
+    sequences: tuple[StoreSequence, ...] = ()
+
+    @property
+    def scope(self) -> BackupScope:
+        """Which of the cluster's data the backup was meant to contain."""
+        return BackupScope(self.window, self.tables, self.br_tables)
 
     @property
     def has_plain_pairs(self) -> bool:
@@ -150,14 +166,9 @@ class BackupFacts(Struct, frozen=True):
         return min(self.end_ts or 0, self.through or self.end_ts or 0)
 
     @property
-    def is_limited(self) -> bool:
-        """Whether the backup was limited to some of the keys there are."""
-        return self.window is not None and self.window != KeyRange(b"", b"")
-
-    @property
     def kind(self) -> str:
-        """`full`, `incr` or `raw`; empty where nothing tells."""
-        if self.mode and self.start_ts:
+        """`full`, `incr`, `raw` or `log`; empty where nothing tells."""
+        if self.mode in MODES and self.start_ts:
             return "incr"
         return "full" if self.mode == "txn" else self.mode
 
@@ -254,8 +265,13 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
             meta, state = _read_figures(backup_dir, meta_info.size), BackupState.COMPLETE
         except CorruptionError as e:
             state, remark = BackupState.DAMAGED, str(e)
+        except EncryptedMetaError:
+            state = BackupState.ENCRYPTED
+            remark = key_problem(has_key=storage.meta_cipher is not None)
         except UsageError:
             meta_info = None  # it was deleted just now
+    if meta is not None and meta_info is not None and meta.is_log:
+        return _summarize_log(storage, backup_dir, meta, meta_info.modified)
     claimed: bytes | None = None
     claim: Claim | None = None
     report: Report | None = None
@@ -287,6 +303,22 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
         if not (claim.is_parted or claim.is_deleted):
             running = is_running(storage, claimed, claim.cluster_id, claim.store_id)
     return BackupSummary(backup_dir.name, state, remark, claim, facts, created, marks, running)
+
+
+def _summarize_log(
+    storage: Storage, backup_dir: BackupDir, meta: MetaFigures, created: float
+) -> BackupSummary:
+    """Summarize br's log backup. Its data files are not listed: there may be millions."""
+    facts = BackupFacts(mode="log", cluster_id=meta.cluster_id or None, sha256=meta.sha256)
+    remark = "br log backup; br restore point applies it to a full backup"
+    marks = NO_MARKS
+    try:
+        restorable = read_log_range(storage, backup_dir, meta.start_version)
+        facts = replace(facts, start_ts=restorable.start_ts, end_ts=restorable.end_ts)
+        marks = read_marks(storage, backup_dir)
+    except CorruptionError as e:
+        remark = str(e)
+    return BackupSummary(backup_dir.name, BackupState.LOG, remark, None, facts, created, marks)
 
 
 def _why_unfinished(
@@ -440,6 +472,8 @@ def _facts_of_meta(meta: MetaFigures, report: Report | None, claim: Claim | None
         tables=claim.tables,
         key_check=claim.key_check,
         api_version=meta.api_version,
+        br_tables=meta.tables,
+        sequences=report.store_sequences if report else (),
     )
 
 

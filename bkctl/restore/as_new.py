@@ -91,6 +91,8 @@ def put_back(
         storage = stack.enter_context(open_storage(what.storage))
         chain = open_chain(storage, what.name, what.at, store_id=what.store_id, cipher=what.cipher)
         _check_backup(chain, request)
+        for warning in chain.all_warnings:
+            warn(warning)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
         hold = stack.enter_context(GcHold(LivingCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):

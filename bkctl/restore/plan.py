@@ -73,6 +73,7 @@ class RestorePlan(Struct, frozen=True):
     cannot be read, and that nobody knows to be older than what is restored. `holes` say of which
     keys the chain is not whole, `uncovered` are those it never had; `limited_to` is the window that
     the backups were limited to, if to any. `is_held` tells that the target has all of it already.
+    `warnings` are about other backups that the choice of this chain skipped.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -84,6 +85,7 @@ class RestorePlan(Struct, frozen=True):
     uncovered: KeySet = NO_KEYS
     limited_to: KeyRange | None = None
     is_held: bool = False
+    warnings: tuple[str, ...] = ()
 
     @property
     def end_ts(self) -> int:
@@ -148,7 +150,8 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
         catalog.passed_over(chain, request.name, request.at, store_id=store_id),
         holes,
         coverage.uncovered & asked,
-        chain[-1].facts.window if chain[-1].facts.is_limited else None,
+        chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
+        warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
     )
 
 
@@ -193,7 +196,7 @@ def _describe_link(storage: Storage, backup: BackupSummary, request: RestoreRequ
         return _Described(backup_dir, [], found, ChainLink(backup.name, (), NO_KEYS))
     check_key(backup_dir.where, backup_dir.open_file, meta.files, request.cipher)
     files = sorted(meta.files, key=lambda file: (family_of_file(file), file.start_key))
-    link = link_of(backup.name, meta, report, backup.facts.window)
+    link = link_of(backup_dir, meta, report, backup.facts.window)
     plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
     return _Described(backup_dir, files, found, link, meta.is_raw_kv, plain)
 

@@ -13,7 +13,7 @@ from itertools import chain as chained
 from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError
-from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.reading import ChainReader
 from bkctl.restore.table_ids import OF_TIDB, counter_in
 from bkctl.restore.target_cluster import Reader
@@ -59,7 +59,7 @@ def scope_of(
     whole = chain.coverage.whole
     _check_keyspaces(now, asked)
     if counter_in(now) is None:
-        if wanted is not None or (asked & OF_TIDB and SchemaReader(chain.pairs).databases):
+        if wanted is not None or (asked & OF_TIDB and _is_of_tidb(chain)):
             raise UsageError(
                 "the cluster has no TiDB, and the tables are TiDB's; leave --as-new out to "
                 "restore them with their schemas"
@@ -78,6 +78,11 @@ def scope_of(
         _check_whole(table, asked, whole)
     keys = KeySet.of(chained.from_iterable(_keys_of(table).ranges for table in then)) & asked
     return Scope(others | keys, tuple(tables))
+
+
+def _is_of_tidb(chain: ChainReader) -> bool:
+    """Return whether a chain has TiDB's meta keys, or is a backup of tables that br took."""
+    return chain.coverage.scope != ALL_KEYS or bool(SchemaReader(chain.pairs).databases)
 
 
 def _tables_of(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:

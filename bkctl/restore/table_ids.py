@@ -139,7 +139,7 @@ def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
     """Whether a chain without NextGlobalID would have it if there had been a TiDB."""
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()
-    covered = link_of(oldest.name, meta, report, oldest.facts.window).in_full
+    covered = link_of(backup_dir, meta, report, oldest.facts.window).in_full
     return oldest.facts.layout != FULL and covered.has(_COUNTER_ALONE)
 
 

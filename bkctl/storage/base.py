@@ -34,6 +34,8 @@ from bkctl.process.threads import Threads
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from bkctl.codec.cipher import Cipher
+
 TEMPORARY_PREFIX = ".bkctl-tmp-"
 STAGING_FOLDER = ".bkctl-staging"
 MAX_NAME_BYTES = 1024
@@ -244,6 +246,9 @@ class RandomReader(ABC):
 
 class Storage(ABC):
     """A place for objects; the module's text is the contract that holds for all methods."""
+
+    meta_cipher: Cipher | None = None
+    """The key for backups in this storage whose metadata br encrypted; see `StorageSpec`."""
 
     @property
     @abstractmethod

@@ -41,6 +41,10 @@ class StoredObject:
         """The bytes `[start, end)`, another time."""
         return ByteStream(self._read_once, start, end)
 
+    def read_at(self, offset: int, length: int) -> bytes:
+        """Return `length` bytes at `offset`; fewer only at the end."""
+        return self._read_once(offset, length)
+
     def sha256(self) -> bytes:
         """The hash of all of it; what `whole` has not come to yet is read now."""
         self._stream.read_on()

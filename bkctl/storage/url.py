@@ -32,6 +32,7 @@ from bkctl.storage.noop import NoopStorage
 from bkctl.storage.retry import RetryStorage
 
 if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
     from bkctl.storage.limit import RateLimit, TokenBucket
 
 MASK = "***"
@@ -96,7 +97,8 @@ class StorageSpec(Struct, frozen=True):
     ends) are those of a cloud. `options` are sorted pairs, names as br writes them; their values
     may be secret, and neither str() nor repr() shows those. `rate_limit` is no part of the URL: the
     caller sets it with msgspec.structs.replace. `passed_over` names options that are unknown, as br
-    passes over them.
+    passes over them. `meta_cipher` is not part of the URL either: it is the key for backups whose
+    metadata br encrypted, which even a listing of the repository needs.
     """
 
     scheme: str
@@ -106,6 +108,7 @@ class StorageSpec(Struct, frozen=True):
     options: tuple[tuple[str, str], ...] = ()
     rate_limit: RateLimit | None = None
     passed_over: tuple[str, ...] = ()
+    meta_cipher: Cipher | None = None
 
     @property
     def display(self) -> str:
@@ -185,11 +188,12 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
     cannot open, StorageError where opening a cloud's client fails.
     """
     storage = _open(spec)
-    if metrics is None:
-        return storage
-    if isinstance(storage, RetryStorage):
-        storage.on_retry = metrics.count_retry
-    return MetricsStorage(storage, metrics)
+    if metrics is not None:
+        if isinstance(storage, RetryStorage):
+            storage.on_retry = metrics.count_retry
+        storage = MetricsStorage(storage, metrics)
+    storage.meta_cipher = spec.meta_cipher
+    return storage
 
 
 class OpenedStorage:

@@ -10,6 +10,7 @@ from bkctl.repository.archive.layout import reader_of
 from bkctl.repository.archive.report import KeyRange
 from bkctl.repository.holder import format_time
 from bkctl.repository.summary import BackupSummary
+from bkctl.ui import redaction
 from bkctl.ui.human import format_count, format_duration, format_names, format_size
 from bkctl.ui.keys import describe_key, shorten_middle, with_names
 from bkctl.ui.printable import printable
@@ -45,6 +46,7 @@ def summary_document(backup: BackupSummary) -> dict[str, object]:
         "cluster_id": facts.cluster_id,
         "start_key": facts.window.start_key.hex().upper() if facts.window else None,
         "end_key": facts.window.end_key.hex().upper() if facts.window else None,
+        "databases": list(facts.br_tables.databases) if facts.br_tables else None,
         "files": facts.files,
         "size": facts.size,
         "total_kvs": facts.total_kvs,
@@ -231,6 +233,9 @@ def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
         yield "range", f"and {format_count(len(raw_ranges) - _MAX_LISTED)} more"
     if not raw_ranges and details.summary.facts.window is not None:
         yield "range", shown_keys(details.summary.facts.window)
+    facts = details.summary.facts
+    if facts.br_tables is not None or facts.tables:
+        yield "scope", redaction.text(facts.scope.describe())
 
 
 def shown_keys(keys: KeyRange) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.repository.archive.marks import NO_MARKS
 from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.ui import redaction
 from bkctl.ui.backups import describe_window, summary_document
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.rows import Row, print_rows
@@ -143,6 +144,8 @@ def _remarks(node: ChainNode) -> Iterator[str]:
             yield f"TSO {facts.start_ts} to {facts.end_ts}"
         else:
             yield f"{describe_window(backup)} (TSO {facts.end_ts})"
+    if facts.br_tables is not None or facts.tables:
+        yield redaction.text(facts.scope.describe())
     yield from troubles_of(node)
 
 
@@ -155,14 +158,15 @@ def troubles_of(node: ChainNode) -> Iterator[str]:
     if backup.remark:
         yield backup.remark
     if node.is_orphan:
-        needed = f"a backup that ends at {backup.facts.start_ts}, or one before that"
+        same = " of the same databases" if backup.facts.br_tables else ""
+        needed = f"a backup{same} that ends at {backup.facts.start_ts}, or one before that"
         yield f"needs {needed}; it is missing"
 
 
 def _totals(catalog: Catalog) -> str:
     complete = [backup for backup in catalog.backups if backup.is_complete]
     parts = [format_count(len(complete), "complete backup")]
-    for state in (BackupState.UNFINISHED, BackupState.DAMAGED):
+    for state in (each for each in BackupState if each is not BackupState.COMPLETE):
         count = sum(backup.state is state for backup in catalog.backups)
         if count:
             parts.append(f"{format_count(count)} {state.value}")

@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 from bkctl.codec.tso import format_ts
 from bkctl.repository.prune import Decision, Kind, PrunePlan
 from bkctl.repository.retention import Group, Policy, time_of
+from bkctl.ui import redaction
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.output import Page
 from bkctl.ui.redaction import key_in_hex
@@ -59,6 +60,7 @@ def _document(decision: Decision, removed: Collection[str] | None) -> dict[str, 
         "reasons": list(decision.reasons),
         "objects": decision.objects,
         "size": decision.size,
+        "other_files": decision.other_files,
     }
 
 
@@ -84,7 +86,10 @@ def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
             verb = "keep" if decision.is_kept else "remove"
             size = format_size(decision.size)
             line = f"  {verb:<6}  {decision.name:<{width}}  {_about(decision)}  {size:>10}"
-            why = "; ".join(decision.reasons)
+            why = redaction.text("; ".join(decision.reasons))
+            if decision.other_files:
+                others = format_count(decision.other_files, "other file")
+                why += f"; its directory stays for {others}"
             if len(line) + 2 + len(why) <= page.width:
                 page.line(f"{line}  {why}")
             else:
@@ -102,6 +107,8 @@ def print_outcome(page: Page, plan: PrunePlan, removed: Collection[str]) -> None
 
 def warnings(plan: PrunePlan) -> Iterator[str]:
     """What somebody should look at."""
+    yield from plan.warnings
+    yield from (decision.warning for decision in plan.decisions if decision.warning)
     for decision in plan.of(Kind.DAMAGED):
         if not decision.is_kept:
             continue
@@ -120,6 +127,11 @@ def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[Decision]]]:
 
 
 def _title(group: Group) -> str:
+    if group.br_scope:
+        what = "the entire" if group.br_scope == "cluster" else "selected databases of"
+        return f"br backups of {what} cluster {group.cluster_id or '?'}"
+    if group.mode == "log":
+        return f"br log backups of cluster {group.cluster_id or '?'}"
     whose = f"store {group.store_id or '?'} of cluster {group.cluster_id or '?'}"
     window = group.window
     keys = ""

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 _T = TypeVar("_T")
 
 MARK = "?"
-_USER_FIELDS = frozenset({"start_key", "end_key", "key", "primary", "tables"})
+_USER_FIELDS = frozenset({"start_key", "end_key", "key", "primary", "tables", "databases"})
 # These have no keys in them, but may look like one.
 _PLAIN_FIELDS = frozenset({"name", "base", "storage", "host"})
 
@@ -38,6 +38,7 @@ _USER_DATA = (
     r"(--filter ).+?(?=: no table fits)",
     r"(\btables that fit |\bnot here as a whole: )[^;]+",
     r"(\btable )\S+\.\S+(?=: )",
+    r"()`(?:[^`]|``)+`",
 )
 
 

@@ -67,8 +67,10 @@ def test_an_encrypted_description_is_told_from_others(tmp_path: Path) -> None:
         iv = bytes([number]) * 16
         (archive / "backupmeta").write_bytes(iv + KEY.at(iv, 0).update(plain))
         [listed] = bkctl("list", "--storage", archive, "--json").document["backups"]
-        assert listed["state"] == "damaged"
-        assert "encrypted" in listed["remark"]
+        assert listed["state"] == "encrypted"
+        assert "--crypter.key-file" in listed["remark"]
+        [listed] = bkctl("list", "--storage", archive, "--json", *WITH_KEY).document["backups"]
+        assert listed["state"] == "complete"
 
 
 def test_files_that_are_encrypted_want_their_key(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from bkctl.codec.tso import compose
-from bkctl.repository.archive.report import KeyRange
+from bkctl.repository.archive.report import KeyRange, StoreSequence
 from bkctl.repository.chain import Chains
 from bkctl.repository.retention import Group, Policy, judge
 from bkctl.repository.summary import BackupFacts, BackupState, BackupSummary
@@ -280,3 +280,21 @@ def test_an_end_that_had_not_come_does_not_make_a_backup_newer():
     later = backup("later", None, 1, through=ts(-1), created=made + 2 * HOUR)
     assert kept([ahead, later], Policy(last=1)) == ["later"]
     assert Chains("local:///r", [ahead, later]).find("latest") == later
+
+
+def test_the_later_state_of_a_store_is_newer_whatever_the_clock_said():
+    """A table was dropped between them, which is not a commit, and the clock was set back."""
+    made = START.timestamp()
+
+    def of_state(name: str, end: float, sequence: int, store_id: int = 1) -> BackupSummary:
+        state = (StoreSequence(store_id, sequence),)
+        return backup(name, None, end, through=ts(-1), created=made + end * HOUR, sequences=state)
+
+    first, second = of_state("first", 30, 100), of_state("second", 1, 101)
+    assert kept([first, second], Policy(last=1)) == ["second"]
+    assert Chains("local:///r", [first, second]).find("latest") == second
+    # Sequence numbers of different stores cannot be compared.
+    assert kept([first, of_state("second", 1, 101, store_id=2)], Policy(last=1)) == ["first"]
+    # A backup of an earlier timestamp is missing commits, however late it was taken.
+    older = structs.replace(second, facts=structs.replace(second.facts, through=ts(-2)))
+    assert kept([first, older], Policy(last=1)) == ["first"]

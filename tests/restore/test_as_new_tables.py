@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.tidb.keys import TablePart
 from bkctl.tikv.transaction import Transaction
+from tests.archive.br_archives import BrArchive, schema
+from tests.archive.made_backups import put
 from tests.backup.helpers import backup
 from tests.commands.console import bkctl
 from tests.lives.inline import inline
@@ -204,3 +207,21 @@ def test_tables_do_not_come_to_a_cluster_without_tidb(night: Night, tmp_path: Pa
         assert refused.code == 2
         assert "the cluster has no TiDB" in refused.stderr
         assert cluster.contents() == {}
+
+
+@pytest.mark.thorough
+def test_a_backup_of_br_leaves_keys_outside_its_tables_alone(
+    cluster: Cluster, night: Night, tmp_path: Path
+) -> None:
+    table = night[1]["plain"]
+    shutil.rmtree(tmp_path / "r")
+    archive = BrArchive(tmp_path / "r" / "br", end_version=night[2], cluster_id=0)
+    archive.meta.schemas.add(db=schema("test").db, table=json.dumps(table).encode())
+    part = TablePart(table["id"])
+    archive.add("write", [put(part.prefix + b"restored", 10)], (part.prefix, part.end))
+    archive.publish()
+    write(cluster, {b"a TxnKV client's key": b"1", b"zz": b"2"})
+    others = cluster.contents().items() - _of(table, cluster.contents()).items()
+    done = put_back(cluster)
+    assert done.code == 0, done.stderr
+    assert cluster.contents() == dict(others) | {part.prefix + b"restored": b"v"}

@@ -97,9 +97,9 @@ def test_missing_unknown_and_cut_files_are_each_named(taken: Path) -> None:
         [
             f"{names[0]}: is missing",
             f"{names[1]}: has {size - 1} bytes, backupmeta says {size}",
-            "stray.sst: backupmeta does not know this file",
         ]
     )
+    assert check_description(of(taken)).extra_files == ("stray.sst",)
 
 
 def test_a_size_that_was_not_recorded_is_not_compared(made: MadeBackup) -> None:
@@ -168,7 +168,7 @@ def test_figures_that_the_report_contradicts_are_all_told(taken: Path) -> None:
     findings = told(of(taken))
     for name in ("cluster_id", "end_ts", "files", "total_kvs", "total_bytes", "crc64xor", "size"):
         assert any(text.startswith(f"backupmeta: {name} is ") for text in findings), name
-    assert any("backupmeta does not know this file" in text for text in findings)
+    assert len(check_description(of(taken)).extra_files) == 1
 
 
 def test_a_report_of_a_run_that_failed_contradicts_a_backup(taken: Path) -> None:

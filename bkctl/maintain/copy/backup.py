@@ -118,7 +118,7 @@ class BackupCopy:
         if self._is_there(file):
             with self._counting:
                 self.kept += 1
-        elif what := self._copy(file, self._staging / f"{number:08d}"):
+        elif what := self.copy_file(file, self._staging / f"{number:08d}"):
             self._findings.append(Finding(file.name, None, what))
             return
         self._means.tell(file.size)
@@ -131,7 +131,7 @@ class BackupCopy:
             except NotFoundError:
                 self._target.delete(self._theirs.object_name(name))
                 continue
-            self._copy(WantedFile(name), self._staging / name)
+            self.copy_file(WantedFile(name), self._staging / name)
 
     def _is_there(self, file: WantedFile) -> bool:
         """Whether an earlier copy has brought it, whole."""
@@ -144,7 +144,7 @@ class BackupCopy:
                 pass
         return digest.digest() == file.sha256
 
-    def _copy(self, file: WantedFile, path: Path) -> str:
+    def copy_file(self, file: WantedFile, path: Path) -> str:
         """Copy a file by way of `path`, and compare it; what is wrong with it, or nothing."""
         try:
             with self._own.open_file(file.name) as reader:
@@ -196,10 +196,11 @@ def _files_of(description: Description) -> Iterator[WantedFile]:
     assert stored is not None
     for file in meta.files:
         yield WantedFile(file.name, file.size, file.sha256)
+    # br records the hash of an encrypted metadata file's plaintext, which was verified already.
     for each in description.statistics:
-        yield WantedFile(each.name, each.size, each.sha256)
+        yield WantedFile(each.name, each.size, b"" if each.cipher_iv else each.sha256)
     unopened = () if meta.tables is None else meta.tables.unopened
-    hashes = {each.name: each.sha256 for each in unopened}
+    hashes = {each.name: each.sha256 for each in unopened if not each.cipher_iv}
     # Indexes are compared with their hashes as they are read, before the copy is published.
     yield from (WantedFile(name, 0, hashes.get(name, b"")) for name in stored.index_names)
 

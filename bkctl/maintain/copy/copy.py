@@ -4,7 +4,7 @@
 2. lock   the target: nothing else writes there meanwhile; the source is only read
 3. copy   backup by backup (`copy.backup`), so that whatever ends it, what is there is whole
 
-Files go as they are stored: those that are encrypted need no key.
+Files go as they are stored: those that are encrypted need no key, unless br encrypted backupmeta.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, Means
+from bkctl.maintain.copy.log_backup import LogCopy
 from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
 from bkctl.maintain.progress import Advance, FetchProgress
 from bkctl.maintain.verify.file import Finding
@@ -25,7 +26,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.lock import RepositoryLock, repository_lock
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
@@ -69,6 +70,7 @@ class CopyResult(Struct, frozen=True):
 
     backups: tuple[Copied, ...]
     seconds: float
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_whole(self) -> bool:
@@ -82,7 +84,7 @@ def plan_copy(request: CopyRequest) -> CopyResult:
     with open_storage(request.source) as source, open_storage(request.target) as target:
         plan = make_copy_plan(request, source, target)
     told = [_known(plan, each) or _told(each, CopyState.PLANNED) for each in plan.backups]
-    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3))
+    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3), plan.warnings)
 
 
 def copy(
@@ -106,7 +108,7 @@ def copy(
             plan = make_copy_plan(request, source, target)
             copying = _Copying(request, source, target, lock)
             told = copying.run(plan, advance, is_cancelled)
-    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3))
+    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3), plan.warnings)
 
 
 class _Copying:
@@ -139,6 +141,11 @@ class _Copying:
             why = f"builds on {base.name}, which is not there"
             return _told(backup, CopyState.LEFT_OUT, why=why)
         own, theirs = open_backup(self._source, backup.name), BackupDir(self._target, backup.name)
+        if backup.state is BackupState.LOG:
+            log = LogCopy(self._source, own, self._target, theirs, means)
+            findings = log.run(self._lock.check)
+            state = CopyState.DAMAGED if findings else CopyState.COPIED
+            return Copied(backup.name, state, log.files, log.size, log.kept, findings)
         each = BackupCopy(own, theirs, self._target, means)
         try:
             findings = each.run(self._lock.check)

@@ -57,6 +57,7 @@ class CopyPlan(Struct, frozen=True):
     bases: tuple[tuple[str, str], ...] = ()
     left_out: tuple[tuple[str, str], ...] = ()
     damaged: Mapping[str, str] = MappingProxyType({})
+    warnings: tuple[str, ...] = ()
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -80,7 +81,12 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
     else:
         chosen, left_out = _all(catalog, request)
     is_there = side_by_side(lambda backup: _is_there(source, target, backup.name), chosen)
-    present = [backup for backup, there in zip(chosen, is_there, strict=True) if there]
+    # A log backup grows, so its copy is never finished.
+    present = [
+        backup
+        for backup, there in zip(chosen, is_there, strict=True)
+        if there and backup.state is not BackupState.LOG
+    ]
     lacking = find_lacking(target, present)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
@@ -90,7 +96,15 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         known,
         left_out,
         {name: f"its copy is damaged: {each.remark}" for name, each in lacking.items()},
+        _latest_warnings(catalog, request),
     )
+
+
+def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
+    if LATEST not in request.names:
+        return ()
+    latest = catalog.chains.find(LATEST, store_id=request.store_id)
+    return catalog.choice_warnings(latest, store_id=request.store_id)
 
 
 def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:
@@ -98,6 +112,9 @@ def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:
     wanted: set[str] = set()
     for name in request.names:
         store_id = request.store_id if name == LATEST else None
+        if name != LATEST and catalog.chains.look_up(name).state is BackupState.LOG:
+            wanted.add(name)
+            continue
         wanted |= {backup.name for backup in catalog.resolve(name, store_id=store_id)}
     return (backup for backup in catalog.chains.oldest_first if backup.name in wanted)
 
@@ -116,11 +133,13 @@ def _all(
     if not finished:
         whose = "" if request.store_id is None else f" of store {request.store_id} alone"
         raise UsageError(f"{catalog.url}: holds no complete backup{whose}; check the URL")
-    orphans = {backup.name for backup in finished if catalog.chains.is_orphan(backup)}
-    return (
-        tuple(backup for backup in finished if backup.name not in orphans),
-        tuple((name, "what it builds on is missing") for name in sorted(orphans)),
-    )
+    left_out = {
+        each.name: "what it builds on is missing"
+        for each in finished
+        if catalog.chains.is_orphan(each)
+    } | {each.name: each.remark for each in finished if each.state is BackupState.ENCRYPTED}
+    chosen = tuple(backup for backup in finished if backup.name not in left_out)
+    return chosen, tuple(sorted(left_out.items()))
 
 
 def _is_there(source: Storage, target: Storage, name: str) -> bool:

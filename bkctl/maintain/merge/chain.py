@@ -189,7 +189,7 @@ def _read_links(
         meta, report = description.meta, description.report
         if meta is not None:
             _check_usable(backup_dir, meta, cipher)
-            coverage = link_of(backup.name, meta, report, backup.facts.window)
+            coverage = link_of(backup_dir, meta, report, backup.facts.window)
             links.append(_Link(backup_dir, meta, report, coverage))
         findings += _relevant(backup.name, meta, description.findings)
     return links, findings

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
@@ -35,7 +35,8 @@ class Description(Struct, frozen=True):
     """What a backup says of itself; `meta` and `report` are None where they cannot be read.
 
     A backup of br has no report, and is whole without one. `stored` is `meta` as it is stored.
-    `statistics` are the objects with those of tables, which br writes.
+    `statistics` are the objects with those of tables, which br writes. `extra_files` are in the
+    directory without being part of the backup, which is not an error.
     """
 
     meta: BackupMeta | None
@@ -43,6 +44,7 @@ class Description(Struct, frozen=True):
     findings: tuple[Finding, ...]
     stored: StoredMeta | None = None
     statistics: tuple[StatsObject, ...] = ()
+    extra_files: tuple[str, ...] = ()
 
 
 def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Description:
@@ -84,8 +86,11 @@ def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Descri
         findings += damages
         if schemas:
             findings += _check_objects(backup_dir, statistics)
-    findings += _check_folder(backup_dir, stored, statistics)
-    return Description(meta, report, tuple(findings), stored, statistics)
+    prefix = backup_dir.object_name("")
+    sizes = {info.name.removeprefix(prefix): info.size for info in backup_dir.list_files()}
+    findings += _check_sizes(meta.files, sizes)
+    extra_files = _find_extra_files(stored, statistics, sizes)
+    return Description(meta, report, tuple(findings), stored, statistics, extra_files)
 
 
 def _told(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:
@@ -171,31 +176,42 @@ def _check_objects(
 ) -> Iterator[Finding]:
     for each in objects:
         try:
-            with backup_dir.open_file(each.name) as reader:
-                digest = hashlib.sha256()
-                for offset in range(0, reader.size, _CHUNK):
-                    digest.update(reader.read_at(offset, _CHUNK))
+            digest = _hash_object(backup_dir, each)
         except NotFoundError:
             yield Finding(each.name, None, "is missing")
-            continue
-        if each.sha256 and digest.digest() != each.sha256:
-            yield Finding(each.name, None, "its SHA-256 is not the one in backupmeta")
+        except CorruptionError as e:
+            yield Finding(each.name, None, _told(e, backup_dir, each.name))
+        else:
+            if each.sha256 and digest != each.sha256:
+                yield Finding(each.name, None, "its SHA-256 is not the one in backupmeta")
 
 
-def _check_folder(
-    backup_dir: BackupDir, stored: StoredMeta, statistics: Iterable[StatsObject]
-) -> Iterator[Finding]:
-    """The objects of the folder against those that there should be."""
-    folder = f"{backup_dir.name}/"
-    sizes = {info.name.removeprefix(folder): info.size for info in backup_dir.list_files()}
-    for file in stored.meta.files:
-        size = sizes.pop(file.name, None)
+def _hash_object(backup_dir: BackupDir, entry: IndexObject | StatsObject) -> bytes:
+    """Return the SHA-256 of a metadata file's plaintext, which is what br records."""
+    if entry.cipher_iv:
+        with backup_dir.open_index(entry.name, entry.cipher_iv) as plaintext:
+            return plaintext.sha256()
+    digest = hashlib.sha256()
+    with backup_dir.open_file(entry.name) as reader:
+        for offset in range(0, reader.size, _CHUNK):
+            digest.update(reader.read_at(offset, _CHUNK))
+    return digest.digest()
+
+
+def _check_sizes(files: Iterable[BackupFile], sizes: Mapping[str, int]) -> Iterator[Finding]:
+    for file in files:
+        size = sizes.get(file.name)
         if size is None:
             yield Finding(file.name, None, "is missing")
         elif file.size and size != file.size:
             yield Finding(file.name, None, f"has {size} bytes, backupmeta says {file.size}")
+
+
+def _find_extra_files(
+    stored: StoredMeta, statistics: Iterable[StatsObject], names: Iterable[str]
+) -> tuple[str, ...]:
     known = {META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME, *stored.index_names}
     known.update(each.name for each in statistics)
-    for name in sizes:
-        if name not in known and not name.startswith(f"{CHECKPOINT_FOLDER}/"):
-            yield Finding(name, None, "backupmeta does not know this file")
+    known.update(file.name for file in stored.meta.files)
+    checkpoints = f"{CHECKPOINT_FOLDER}/"
+    return tuple(name for name in names if name not in known and not name.startswith(checkpoints))

@@ -77,7 +77,7 @@ def read_chain(
         meta, report = backup_dir.read_meta(), backup_dir.read_report()
         check_key(backup_dir.where, backup_dir.open_file, meta.files, cipher)
         backups.append(ChainBackup(summary.name, meta, report))
-        links.append(link_of(summary.name, meta, report, summary.facts.window))
+        links.append(link_of(backup_dir, meta, report, summary.facts.window))
     is_collected = _is_collected_past(backups[-1].meta.end_version, safe_point)
     return Chain(tuple(backups), chain_coverage(links), is_collected)
 

@@ -21,6 +21,7 @@ from bkctl.maintain.verify.comparing import Against as Against
 from bkctl.maintain.verify.comparing import open_against, plan_comparison, trouble_of
 from bkctl.maintain.verify.file import Finding, pairs_of
 from bkctl.maintain.verify.level import Level
+from bkctl.maintain.verify.log_backup import check_log_backup
 from bkctl.maintain.verify.run import VerifyRun
 from bkctl.maintain.verify.subset import Subset
 from bkctl.maintain.verify.tally import Count, Differences, add_up, add_up_chain
@@ -33,10 +34,10 @@ from bkctl.repository.archive.coverage import NO_KEYS, KeySet
 from bkctl.repository.archive.encryption import check_key
 from bkctl.repository.archive.meta import BackupMeta
 from bkctl.repository.archive.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog import Catalog, open_backup, read_catalog, root_name
+from bkctl.repository.catalog import Catalog, RootBackupDir, open_backup, read_catalog, root_name
 from bkctl.repository.coverage import ChainSoFar, read_links
 from bkctl.repository.presence import find_lacking
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.ident import has_plain_keys
 
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
     from bkctl.codec.cipher import Cipher
+
+_SHOWN_FILES = 5
 
 
 class PartRead(Struct, frozen=True):
@@ -59,7 +62,8 @@ class Verification(Struct, frozen=True):
     `checked_bytes` counts the bytes of files that were read, `seconds` the time it took. With
     `errors` it could not be finished. `differences` is None unless it was compared with a store.
     `holes` say of which keys the backup's chain is not whole, `uncovered` are those it never had.
-    `part_read` is None where all files were read, or none by the level.
+    `part_read` is None where all files were read, or none by the level. `notices` are worth
+    knowing, but are not errors.
     """
 
     name: str
@@ -73,6 +77,7 @@ class Verification(Struct, frozen=True):
     holes: tuple[str, ...] = ()
     uncovered: KeySet = NO_KEYS
     part_read: PartRead | None = None
+    notices: tuple[str, ...] = ()
 
     @property
     def status(self) -> str:
@@ -99,6 +104,8 @@ class Verification(Struct, frozen=True):
         }
         if self.part_read is not None:
             document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
+        if self.notices:
+            document["notices"] = list(self.notices)
         if self.holes:
             document["holes"] = list(self.holes)
         if self.uncovered:
@@ -169,7 +176,13 @@ class Verifier:
 
         With `store_id`, of those of that store.
         """
-        return max(self._complete(store_id))[1]
+        found = self._complete(store_id)
+        logs = {each.name for each in self._read_catalog().backups if each.state is BackupState.LOG}
+        return max([each for each in found if each[1] not in logs] or found)[1]
+
+    def _read_catalog(self) -> Catalog:
+        self._catalog = self._catalog or read_catalog(self._storage)
+        return self._catalog
 
     def all_names(self, store_id: int | None = None) -> list[str]:
         """The names of all complete backups, sorted; as for `newest`."""
@@ -182,8 +195,7 @@ class Verifier:
             raise UsageError(f"{self._storage.url}: no complete backup there; check the URL")
         if store_id is None:
             return found
-        self._catalog = read_catalog(self._storage)
-        of_store = {backup.name for backup in self._catalog.of_store(store_id).backups}
+        of_store = {backup.name for backup in self._read_catalog().of_store(store_id).backups}
         found = [(when, name) for when, name in found if name in of_store]
         if not found:
             raise UsageError(
@@ -210,6 +222,10 @@ class Verifier:
         backup_dir = open_backup(self._storage, name)
         description = check_description(backup_dir, schemas=True)
         meta = description.meta
+        if meta is not None and meta.start_version and not meta.end_version:
+            summary = self._read_catalog().chains.look_up(name)
+            if summary.state is BackupState.LOG:
+                return self._verify_log(backup_dir, summary, against, begun)
         results: list[JobResult] = []
         differences: Differences | None = None
         part_read: PartRead | None = None
@@ -243,22 +259,46 @@ class Verifier:
             holes=holes,
             uncovered=uncovered,
             part_read=part_read,
+            notices=_extra_files_notice(description.extra_files),
+        )
+
+    def _verify_log(
+        self, backup_dir: BackupDir, summary: BackupSummary, against: Against | None, begun: float
+    ) -> Verification:
+        if against is not None:
+            raise UsageError(
+                f"{backup_dir.where} is a br log backup, which cannot be compared with a store. "
+                "Run verify without --against"
+            )
+        checked = check_log_backup(self._storage, backup_dir, summary)
+        seconds = round(time.monotonic() - begun, 3)
+        return Verification(
+            summary.name,
+            Level.SIZE,
+            checked.files,
+            0,
+            checked.findings,
+            (),
+            seconds,
+            notices=checked.notices,
         )
 
     def _in_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
         """What is wrong with all that a backup builds on, so that it cannot be restored.
 
         Then of which keys it is not whole, with all that, and which it never had. One that was
-        taken by hand, and names no base, is told of by itself.
+        taken by hand, and names no base, is told of by itself. So is br's incremental backup if the
+        URL is its own directory; in a repository, its base must be there.
         """
-        self._catalog = self._catalog or read_catalog(self._storage)
-        chains = self._catalog.chains
+        chains = self._read_catalog().chains
         backup = chains.look_up(name)
         try:
             chain = chains.chain_of(backup)
         except UsageError as e:
             why = str(e).removeprefix(f"{self._storage.url}: ")
-            return [Finding(META_NAME, None, why)] if backup.facts.base else [], (), NO_KEYS
+            is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
+            needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
+            return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
         missing = list(self._missing(chain[:-1]))
         try:
             coverage = self._coverage(chain)
@@ -344,8 +384,7 @@ class Verifier:
         """The chain that an incremental backup ends; or why it can only be compared alone."""
         if not meta.start_version:
             return None, ""
-        self._catalog = self._catalog or read_catalog(self._storage)
-        chains = self._catalog.chains
+        chains = self._read_catalog().chains
         try:
             summaries = chains.chain_of(chains.look_up(name))
             return read_chain(self._storage, summaries, self._cipher, against.safe_point), ""
@@ -359,6 +398,13 @@ class Verifier:
             return []
         self._pool.adjust_with(max(1, min(self._jobs, len(jobs))))
         return VerifyRun(self._pool, jobs, _has_plain_keys(meta), listener).run()
+
+
+def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
+    if not names:
+        return ()
+    more = f" and {len(names) - _SHOWN_FILES:,} more" if len(names) > _SHOWN_FILES else ""
+    return (f"not part of the backup, and ignored: {', '.join(names[:_SHOWN_FILES])}{more}",)
 
 
 def _has_plain_keys(meta: BackupMeta) -> bool:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -26,7 +27,14 @@ from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import interrupts
-from bkctl.repository.archive.encryption import without_idle_ivs
+from bkctl.repository.archive.encrypted_meta import (
+    IV_SIZE,
+    decrypt_meta,
+    decrypt_object,
+    key_error,
+    starts_as_plaintext,
+)
+from bkctl.repository.archive.encryption import ends_as_sst, without_idle_ivs
 from bkctl.repository.archive.layout import is_own
 from bkctl.repository.archive.meta import BackupMeta, encode_meta, read_meta
 from bkctl.repository.archive.meta_walk import MAX_META_BYTES, Sink, walk_meta
@@ -37,6 +45,7 @@ from bkctl.repository.archive.names import (
     TAGS_NAME,
     check_backup_name,
 )
+from bkctl.repository.archive.own_files import select_own_files
 from bkctl.repository.archive.report import Report
 from bkctl.storage.base import (
     AlreadyExistsError,
@@ -55,6 +64,8 @@ _MAX_REPORT_BYTES = 1 << 30
 _MAX_MISSING = 1000
 # Set in backup.lock before a deletion begins: what is found without a backupmeta then is no run's.
 DELETED_FIELD = "deleted"
+_SCHEMA_FILE = re.compile(r"backupmeta\.schema\.\d+")
+_SCHEMA_HEAD_BYTES = 256
 _OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME})
 
 
@@ -188,7 +199,7 @@ class BackupDir:
 
         `check` and errors as for `publish`.
         """
-        written = StoredObject.of_bytes(data)
+        written = decrypt_meta(StoredObject.of_bytes(data), self._storage.meta_cipher)
         meta = read_meta(written, f"{self.where}: {META_NAME} to be written", self.open_index)
         self._storage.discard_staging(self.name)
         self._check_files(meta)
@@ -253,16 +264,16 @@ class BackupDir:
         index_names: list[str] = []
 
         @contextmanager
-        def open_named(file_name: str) -> Iterator[StoredObject]:
+        def open_named(file_name: str, iv: bytes) -> Iterator[StoredObject]:
             index_names.append(file_name)
-            with self.open_index(file_name) as stored:
+            with self.open_index(file_name, iv) as stored:
                 yield stored
 
         def most() -> int:
             return len(self.list_files()) + _MAX_MISSING
 
-        with self.open_meta() as stored:
-            meta = read_meta(stored, f"{self.where}: {META_NAME}", open_named, most)
+        with self._open_meta() as (stored, plaintext):
+            meta = read_meta(plaintext, f"{self.where}: {META_NAME}", open_named, most)
             unopened = () if meta.tables is None else meta.tables.unopened
             names = (*index_names, *(each.name for each in unopened))
             sha256 = stored.sha256()
@@ -274,16 +285,29 @@ class BackupDir:
         With it comes the SHA-256 of backupmeta.
         Raises as `load_meta` does, whether files are there or not.
         """
-        with self.open_meta() as stored:
-            head = walk_meta(stored, f"{self.where}: {META_NAME}", sink, self.open_index)
+        with self._open_meta() as (stored, plaintext):
+            head = walk_meta(plaintext, f"{self.where}: {META_NAME}", sink, self.open_index)
             return head, stored.sha256()
 
     @contextmanager
     def open_meta(self) -> Iterator[StoredObject]:
-        """Open backupmeta; raises UsageError where there is none."""
+        """Open the plaintext of backupmeta. Raise UsageError if it is missing or needs a key."""
+        with self._open_meta() as (_, plaintext):
+            yield plaintext
+
+    @contextmanager
+    def _open_meta(self) -> Iterator[tuple[StoredObject, StoredObject]]:
+        """Open backupmeta as it is stored, and as plaintext."""
+        cipher = self._storage.meta_cipher
         try:
             with open_stored(self._storage, self.object_name(META_NAME), MAX_META_BYTES) as stored:
-                yield stored
+                plaintext = decrypt_meta(stored, cipher)
+                try:
+                    yield stored, plaintext
+                except CorruptionError:
+                    if not starts_as_plaintext(plaintext) and self._is_encrypted_by_br():
+                        raise key_error(self.where, has_key=cipher is not None) from None
+                    raise
         except NotFoundError:
             if self.list_files():
                 what = f"is unfinished (it has no {META_NAME}) and cannot be used"
@@ -291,12 +315,34 @@ class BackupDir:
                 what = "does not exist"
             raise UsageError(f"{self.where} {what}; see what there is with bkctl list") from None
 
+    def _is_encrypted_by_br(self) -> bool:
+        """Distinguish an encrypted backupmeta from a corrupt one by the backup's other files."""
+        own = self.list_own_files()
+        names = [info.name.removeprefix(self.object_name("")) for info in own]
+        if REPORT_NAME in names or self._was_claimed_by_bkctl():
+            return False
+        if sst := next((name for name in names if name.endswith(".sst")), None):
+            with self.open_file(sst) as reader:
+                return not ends_as_sst(reader)
+        if schemas := next((name for name in names if _SCHEMA_FILE.fullmatch(name)), None):
+            with self.open_file(schemas) as reader:
+                return b'"db_name"' not in reader.read_at(0, _SCHEMA_HEAD_BYTES)
+        return False
+
     @contextmanager
-    def open_index(self, file_name: str) -> Iterator[StoredObject]:
-        """Open a part of the description beside it; raises CorruptionError where it is missing."""
+    def open_index(self, file_name: str, iv: bytes = b"") -> Iterator[StoredObject]:
+        """Open a metadata file other than backupmeta, and decrypt it if it has an `iv`.
+
+        Raise CorruptionError if it is missing, UsageError if its key is.
+        """
+        cipher = self._storage.meta_cipher
+        if len(iv) not in (0, IV_SIZE):
+            raise CorruptionError(f"{self.where}: the IV of {file_name} has {len(iv)} bytes")
+        if iv and cipher is None:
+            raise key_error(self.where, has_key=False)
         try:
             with open_stored(self._storage, self.object_name(file_name), MAX_META_BYTES) as stored:
-                yield stored
+                yield decrypt_object(stored, cipher, iv) if iv and cipher else stored
         except NotFoundError:
             raise CorruptionError(
                 f"{self.where}: {file_name}, which {META_NAME} needs, is missing"
@@ -318,6 +364,42 @@ class BackupDir:
         """List all objects of the folder, by their names in the storage."""
         return tuple(self._storage.list(self.name))
 
+    def list_own_files(self, listed: Collection[str] = ()) -> tuple[ObjectInfo, ...]:
+        """List the objects that bkctl, br or TiKV wrote, and those with `listed` names."""
+        prefix = self.object_name("")
+        found = {info.name.removeprefix(prefix): info for info in self.list_files()}
+        if REPORT_NAME in found and self._has_own_report():
+            listed = {*listed, REPORT_NAME}
+        own = select_own_files(found, listed)
+        return tuple(info for name, info in found.items() if name in own)
+
+    def list_deletable_files(self) -> tuple[ObjectInfo, ...]:
+        """List the objects that `delete` removes. Other files in the directory are the user's."""
+        own = self.list_own_files()
+        if len(own) == len(self.list_files()):
+            return own
+        try:
+            stored = self.load_meta()
+        except (CorruptionError, UsageError):
+            return own  # Without readable metadata, only the names identify the backup's files.
+        return self.list_own_files({*stored.index_names, *(f.name for f in stored.meta.files)})
+
+    def _has_own_report(self) -> bool:
+        """Return whether report.json is bkctl's. br writes none, but its user may have."""
+        try:
+            return self._was_claimed_by_bkctl() or self.read_report(figures_only=True) is not None
+        except CorruptionError:
+            return False
+
+    def _was_claimed_by_bkctl(self) -> bool:
+        return bool(self._read_claim_fields().keys() - {DELETED_FIELD})
+
+    def _read_claim_fields(self) -> dict[str, Any]:
+        """Return the JSON fields of backup.lock. br's has a fixed text, and therefore none."""
+        with suppress(ValueError, CorruptionError):
+            return decode(self.read_claim() or b"{}", dict[str, Any])
+        return {}
+
     def open_file(self, file_name: str, end: int = 0, size: int = 0) -> RandomReader:
         """Open a file of the backup for reading; its last `end` bytes are read first.
 
@@ -330,20 +412,19 @@ class BackupDir:
         """Remove the backup, its backupmeta first: cut off half-way it is unfinished, not broken.
 
         The lock says before all that what is left is to be deleted, and goes last, so that nobody
-        takes the name or the rest up meanwhile. May be repeated.
+        takes the name or the rest up meanwhile. May be repeated. Files that are not the backup's
+        stay.
         """
-        lock = self.object_name(LOCK_NAME)
+        lock, files = self.object_name(LOCK_NAME), self.list_deletable_files()
         self._mark_deleted(lock)
-        self._storage.delete(self.object_name(META_NAME))
-        self._storage.delete_all(info.name for info in self.list_files() if info.name != lock)
+        self._storage.delete(meta := self.object_name(META_NAME))
+        self._storage.delete_all(info.name for info in files if info.name not in (lock, meta))
         self._storage.discard_staging(self.name)
         self._storage.delete(lock)
         self._storage.remove_folder(self.name)
 
     def _mark_deleted(self, lock: str) -> None:
-        claim: dict[str, Any] = {}
-        with suppress(ValueError, CorruptionError):
-            claim = decode(self.read_claim() or b"{}", dict[str, Any])
+        claim = self._read_claim_fields()
         if DELETED_FIELD not in claim:
             self._storage.write(lock, json.dumps({**claim, DELETED_FIELD: True}).encode())
 

@@ -53,7 +53,7 @@ def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
     for file in _smallest(files):
         try:
             with open_file(file.name) as reader:
-                if _ends_as_sst(reader):
+                if ends_as_sst(reader):
                     return False
                 if _sha256(reader) == file.sha256:
                     return True
@@ -97,7 +97,7 @@ def check_key(
     for file in _smallest(encrypted):
         try:
             with open_file(file.name) as reader:
-                if _ends_as_sst(plain_reader(reader, file, cipher)):
+                if ends_as_sst(plain_reader(reader, file, cipher)):
                     return
                 if _sha256(reader) == file.sha256:
                     raise UsageError(
@@ -114,7 +114,8 @@ def _smallest(files: Iterable[BackupFile]) -> list[BackupFile]:
     return heapq.nsmallest(_TRIED_FILES, files, key=lambda file: file.size)
 
 
-def _ends_as_sst(reader: RandomReader) -> bool:
+def ends_as_sst(reader: RandomReader) -> bool:
+    """Return whether a file ends with the magic number of an unencrypted SST file."""
     return is_magic(reader.read_at(max(0, reader.size - _TAIL), _TAIL))
 
 

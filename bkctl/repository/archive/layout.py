@@ -27,6 +27,11 @@ def is_own(br_version: str) -> bool:
     return br_version.startswith(_OWN_WRITER)
 
 
+def is_by_br_of_tables(br_version: str, *, is_raw_kv: bool, is_txn_kv: bool) -> bool:
+    """Return whether `br backup full`, `db` or `table` wrote a backup, which has only tables."""
+    return not (is_own(br_version) or is_raw_kv or is_txn_kv)
+
+
 def start_of(head: backup_pb2.BackupMeta) -> int:
     """The timestamp after which an archive begins; 0 for a full one.
 

@@ -184,8 +184,10 @@ def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = Non
     raises passes through.
     """
 
-    def open_object(name: str) -> AbstractContextManager[StoredObject]:
+    def open_object(name: str, iv: bytes) -> AbstractContextManager[StoredObject]:
         assert read_object is not None
+        if iv:
+            raise CorruptionError(f"{source}: index object {name} is encrypted")
         return nullcontext(StoredObject.of_bytes(read_object(name)))
 
     contents = _Contents(lambda: MAX_FILES)
@@ -263,7 +265,7 @@ class _Contents:
         self._raw_ranges.append(RawRange(raw_range.start_key, raw_range.end_key, raw_range.cf))
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        found = IndexObject(entry.name, entry.sha256, entry.size)
+        found = IndexObject(entry.name, entry.sha256, entry.size, entry.cipher_iv)
         self._objects.setdefault(index, []).append(found)
 
     def add_schema(self, entry: SchemaEntry) -> None:

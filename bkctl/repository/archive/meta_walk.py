@@ -62,8 +62,8 @@ class Sink(Protocol):
         """Take the schema of a table, or of a database without any; there may be very many."""
 
 
-OpenObject = Callable[[str], AbstractContextManager[StoredObject]]
-"""Opens an object beside backupmeta by its name."""
+OpenObject = Callable[[str, bytes], AbstractContextManager[StoredObject]]
+"""Opens the plaintext of a metadata file by its name and its IV, which is empty if it has none."""
 
 
 def walk_meta(
@@ -184,9 +184,7 @@ class _Walk:
         where = f"{self._source}: index object {name}"
         if self._open is None:
             raise CorruptionError(f"{where} is needed and not at hand; keep the folder together")
-        if entry.cipher_iv:
-            raise CorruptionError(f"{where} is encrypted, which bkctl cannot read")
-        with self._open(name) as stored:
+        with self._open(name, entry.cipher_iv) as stored:
             self._objects += 1
             self._bytes += stored.size
             if self._objects > MAX_INDEX_OBJECTS or self._bytes > MAX_META_BYTES:

@@ -14,6 +14,7 @@
      "merged_from": [names...], "merged_sha256",
      "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed"}...],
      "lineages": [{"store_id", see `bkctl.store.lineage`}...],
+     "sequences": [{"store_id", "sequence"}...],
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `pace`,
@@ -103,6 +104,13 @@ class StoreLineage(Struct, frozen=True):
     lineage: Lineage
 
 
+class StoreSequence(Struct, frozen=True):
+    """The last RocksDB sequence number of a store when the backup opened it."""
+
+    store_id: Count
+    sequence: Count
+
+
 class Report(Struct, frozen=True):
     """How a run went; `files` counts SST files, `size` is theirs in bytes as stored.
 
@@ -154,6 +162,13 @@ class Report(Struct, frozen=True):
     contents: tuple[Content, ...] = ()
     lost: tuple[UncoveredKeys, ...] = ()
     pace: Pace | None = None
+    sequences: tuple[StoreSequence, ...] = ()
+
+    @property
+    def store_sequences(self) -> tuple[StoreSequence, ...]:
+        """The state of each store. It is stored apart from `lineages`, which listings skip."""
+        states = (StoreSequence(e.store_id, e.lineage.last_sequence) for e in self.lineages)
+        return tuple(states) or self.sequences
 
     @property
     def is_published(self) -> bool:
@@ -205,6 +220,8 @@ class Report(Struct, frozen=True):
             document["lineages"] = [
                 {"store_id": each.store_id, **each.lineage.to_json_dict()} for each in self.lineages
             ]
+        if self.store_sequences:
+            document["sequences"] = list(map(structs.asdict, self.store_sequences))
         if self.contents:
             document["contents"] = [
                 written(each) | {"digest": each.digest.hex()} for each in self.contents

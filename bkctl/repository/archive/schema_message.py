@@ -20,11 +20,12 @@ _TABLE, _STATS, _STATS_INDEX = 2, 7, 8
 
 
 class StatsObject(Struct, frozen=True):
-    """An object with statistics: `size` bytes as stored, `sha256` empty where it is encrypted."""
+    """An object with statistics: `size` bytes as stored, `sha256` is of its plaintext."""
 
     name: str
     size: int
     sha256: bytes
+    cipher_iv: bytes = b""
 
 
 class SchemaEntry(Struct, frozen=True):
@@ -60,4 +61,4 @@ def _stats_object(entry: backup_pb2.StatsFileIndex, where: str) -> StatsObject:
         check_name(entry.name)
     except StorageError as e:
         raise CorruptionError(f"{where}: {e}") from None
-    return StatsObject(entry.name, entry.size_enc, b"" if entry.cipher_iv else entry.sha256)
+    return StatsObject(entry.name, entry.size_enc, entry.sha256, entry.cipher_iv)

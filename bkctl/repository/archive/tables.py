@@ -30,11 +30,15 @@ FILES, SCHEMAS = "datafile", "schema"
 
 
 class IndexObject(Struct, frozen=True):
-    """An object beside backupmeta that has a part of the description; `size` is in bytes."""
+    """An object beside backupmeta that has a part of the description; `size` is in bytes.
+
+    If br encrypted it, it has a `cipher_iv`, and `sha256` is that of its plaintext.
+    """
 
     name: str
     sha256: bytes
     size: int
+    cipher_iv: bytes = b""
 
 
 class TableNotes(Struct, frozen=True):

@@ -73,10 +73,7 @@ class ChainContents:
             "end_ts": self.end_ts,
             "sha256": reader.sha256,
         }
-        self.notes = [
-            f"backup {name} is damaged and was passed over; see bkctl list"
-            for name in reader.passed_over
-        ]
+        self.notes = reader.all_warnings
         self.notes += self._gaps(reader)
         keys = self.tables.keys & reader.coverage.whole
         self.ranges = [_range_of(each, self.has_plain_keys) for each in keys.ranges]
@@ -128,7 +125,7 @@ class ChainContents:
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """What the chain lacks of the keys; UsageError unless that is allowed."""
-        missing = self.tables.keys - reader.coverage.whole
+        missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.whole
         lines = list(_lacking(self.tables, missing, reader.backups[-1]))
         if lines and not self._request.allow_gaps:
             more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""

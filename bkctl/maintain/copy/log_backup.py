@@ -1,0 +1,89 @@
+"""Copy a br log backup, or bring an earlier copy up to date, while its task may be running.
+
+The checkpoint files define how far a log can be restored. They are read first and written last, so
+an interrupted copy is a valid log that ends earlier.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from bkctl.errors import UsageError
+from bkctl.maintain.copy.backup import BackupCopy, Means, WantedFile
+from bkctl.maintain.verify.file import Finding
+from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.archive.names import LOCK_NAME, META_NAME, TAGS_NAME
+from bkctl.repository.archive.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
+from bkctl.repository.log_backup import CHECKPOINT_FOLDER, METADATA_FOLDER, list_log_files
+from bkctl.storage.base import NotFoundError, Storage, side_by_side
+
+_MAX_SMALL_FILE = 1 << 20
+
+
+class LogCopy:
+    """Copies one log backup. `kept` of its `files` were in the target already."""
+
+    def __init__(
+        self, source: Storage, own: BackupDir, target: Storage, theirs: BackupDir, means: Means
+    ) -> None:
+        self._source, self._own, self._target, self._theirs = source, own, target, theirs
+        self._means = means
+        self.files = self.size = self.kept = 0
+
+    def run(self, check_lock: Callable[[], None]) -> tuple[Finding, ...]:
+        """Copy the new files; return those that could not be read.
+
+        Raise UsageError if the target directory has other contents, StorageError, CancelledError.
+        """
+        checkpoints = self._read_small(*list_log_files(self._source, self._own, CHECKPOINT_FOLDER))
+        metadata = list_log_files(self._source, self._own, METADATA_FOLDER)
+        data = {
+            name: size
+            for name, size in list_log_files(self._source, self._own, LOG_DATA_FOLDER).items()
+            if not name.startswith((f"{METADATA_FOLDER}/", f"{CHECKPOINT_FOLDER}/"))
+        }
+        self.files, self.size = len(data) + len(metadata), sum((data | metadata).values())
+        if not self._theirs.is_complete() and self._theirs.list_files():
+            raise UsageError(
+                f"cannot copy the log backup: {self._theirs.where} has other files. Move them "
+                "away, or copy to another repository"
+            )
+        self._write(self._read_small(META_NAME, LOCK_NAME, TAGS_NAME))
+        present = list_log_files(self._target, self._theirs, LOG_DATA_FOLDER)
+        if findings := self._copy(data, present) or self._copy(metadata, present):
+            return findings
+        check_lock()
+        # The truncation point is read last: files before it may have been deleted meanwhile.
+        self._write(self._read_small(LOG_TRUNCATION_NAME) | checkpoints)
+        return ()
+
+    def _copy(self, sizes: dict[str, int], present: dict[str, int]) -> tuple[Finding, ...]:
+        new = [WantedFile(name, size) for name, size in sizes.items() if present.get(name) != size]
+        self.kept += len(sizes) - len(new)
+        copier = BackupCopy(self._own, self._theirs, self._target, self._means)
+        staging = self._target.staging_dir(self._theirs.name) or self._means.folder
+
+        def copy_one(numbered: tuple[int, WantedFile]) -> Finding | None:
+            number, file = numbered
+            if problem := copier.copy_file(file, staging / f"{number:08d}"):
+                return Finding(file.name, None, f"{problem}. If br log truncate ran, copy again")
+            self._means.tell(file.size)
+            return None
+
+        findings = tuple(filter(None, side_by_side(copy_one, enumerate(new))))
+        self._target.discard_staging(self._theirs.name)
+        return findings
+
+    def _read_small(self, *names: str) -> dict[str, bytes]:
+        """Return the contents of those of the files that exist."""
+        found = {}
+        for name in names:
+            try:
+                found[name] = self._source.read(self._own.object_name(name), _MAX_SMALL_FILE)
+            except NotFoundError:
+                continue
+        return found
+
+    def _write(self, files: dict[str, bytes]) -> None:
+        for name, content in files.items():
+            self._target.write(self._theirs.object_name(name), content)
