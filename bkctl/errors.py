@@ -8,6 +8,8 @@ other).
 
 from __future__ import annotations
 
+import shlex
+import sys
 from typing import ClassVar
 
 
@@ -24,6 +26,12 @@ class UsageError(BkctlError):
     """A bad option, or an input that cannot be read: nothing was started."""
 
     exit_code = 2
+
+
+def missing_library(feature: str, *requirements: str) -> UsageError:
+    """Return the error for an optional library, with a remedy that uses bkctl's own interpreter."""
+    command = shlex.join([sys.executable, "-m", "pip", "install", *requirements])
+    return UsageError(f"{feature} requires a library that is not installed. Run: {command}")
 
 
 class RegionMapError(UsageError):

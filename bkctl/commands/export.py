@@ -25,7 +25,13 @@ from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.storage_url import typed_storage
 from bkctl.commands.store_options import Dbs, SourceAccess
 from bkctl.commands.table_options import Filter, table_filter
-from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError, UsageError
+from bkctl.errors import (
+    CancelledError,
+    CorruptionError,
+    KeyIsLockedError,
+    UsageError,
+    missing_library,
+)
 from bkctl.ui import log, naming, redaction
 from bkctl.ui.exports import export_document, print_export, without_names
 from bkctl.ui.outcome import Failure
@@ -261,7 +267,7 @@ def _request(
     try:
         import pyarrow  # noqa: F401 - what all of it is made with
     except ImportError:
-        raise UsageError("bkctl export needs pyarrow: pip install 'bkctl[export]'") from None
+        raise missing_library("bkctl export", "pyarrow>=19") from None
     from bkctl.restore.export.pairs import KeyFormat
     from bkctl.restore.export.request import ExportRequest
     from bkctl.restore.export.time_zone import zone_of

@@ -24,7 +24,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import StorageError, UsageError
+from bkctl.errors import StorageError, UsageError, missing_library
 from bkctl.storage.base import Storage, check_name
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.metrics import Metrics, MetricsStorage
@@ -87,7 +87,11 @@ _BACKENDS = {
     "s3": "bkctl.storage.s3",
     "azblob": "bkctl.storage.azblob",
 }
-_EXTRAS = {"azblob": "azure"}
+_LIBRARIES = {
+    "gcs": ("google-cloud-storage>=3.0",),
+    "s3": ("botocore>=1.40",),
+    "azblob": ("azure-storage-blob>=12.24", "azure-identity>=1.19"),
+}
 
 
 class StorageSpec(Struct, frozen=True):
@@ -244,12 +248,7 @@ def _open(spec: StorageSpec) -> Storage:
         module = importlib.import_module(_BACKENDS[spec.scheme])
         opener = cast(Callable[[StorageSpec], Storage], module.open_storage)
     except (KeyError, ImportError, AttributeError):
-        available = ", ".join(["local", "noop", *filter(_is_available, _BACKENDS)])
-        extra = _EXTRAS.get(spec.scheme, spec.scheme)
-        raise UsageError(
-            f"{spec.display}: storage of the kind {spec.scheme}:// is not available in this "
-            f"installation (pip install 'bkctl[{extra}]'); available are {available}"
-        ) from None
+        raise missing_library(f"storage {spec.display}", *_LIBRARIES[spec.scheme]) from None
     return opener(spec)
 
 

@@ -1,5 +1,5 @@
 """A living cluster: PD and TiKV by gRPC.
 
 `PdClient` knows the regions, `StoreClient` puts requests to whoever leads them. gRPC is the extra
-`bkctl[cluster]`; no channel may be open in a process that forks later.
+`cluster`; no channel may be open in a process that forks later.
 """

@@ -7,7 +7,7 @@ import threading
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from bkctl.errors import UsageError
+from bkctl.errors import missing_library
 from bkctl.security import Tls, try_tls
 
 if TYPE_CHECKING:
@@ -35,10 +35,7 @@ class Channels:
         try:
             import grpc  # noqa: F401
         except ImportError:
-            raise UsageError(
-                "a living cluster is reached by gRPC, which is not installed; "
-                "pip install 'bkctl[cluster]'"
-            ) from None
+            raise missing_library("connecting to PD and TiKV", "grpcio>=1.76") from None
         self._tls = tls
         self._pem = tls.read() if tls else (None, None, None)
         self._open: dict[str, grpc.Channel] = {}

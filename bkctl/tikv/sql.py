@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import ClusterError, UsageError, missing_library
 
 if TYPE_CHECKING:
     from pymysql.connections import Connection
@@ -77,9 +77,7 @@ class SqlClient:
         try:
             import pymysql
         except ImportError:
-            raise UsageError(
-                "TiDB is reached by PyMySQL, which is not installed; pip install 'bkctl[cluster]'"
-            ) from None
+            raise missing_library("connecting to TiDB", "pymysql>=1.1") from None
         server = self.server
         try:
             connection: Connection[Any] = pymysql.connect(

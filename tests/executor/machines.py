@@ -200,7 +200,7 @@ def await_that(
 def require_dask() -> None:
     """Skip the test where Dask's distributed is not installed."""
     if importlib.util.find_spec("distributed") is None:
-        pytest.skip("distributed is not installed (bkctl[dask])")
+        pytest.skip("distributed is not installed (the dask extra)")
 
 
 @contextmanager

@@ -539,7 +539,7 @@ def test_without_dask_it_is_said_how_to_get_it(
         file,
     )
     assert done.code == 2
-    assert "pip install 'bkctl[dask]'" in done.stderr
+    assert "-m pip install 'distributed>=" in done.stderr
 
 
 def test_what_is_no_scheduler_is_said_in_one_line(

@@ -155,7 +155,7 @@ def test_local_and_noop_are_opened(tmp_path: Path) -> None:
 def test_a_kind_that_is_not_installed_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("bkctl.storage.gcs", "bkctl.storage.s3", "bkctl.storage.azblob"):
         monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(UsageError, match=r"s3:// is not available .*available are local, noop$"):
+    with pytest.raises(UsageError, match=r"s3://bucket/p.* -m pip install 'botocore>=[\d.]+'$"):
         open_storage(parse_storage("s3://bucket/p?access-key=x"))
 
 

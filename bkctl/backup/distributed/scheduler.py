@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.backup.distributed import bridge
-from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError
+from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError, missing_library
 
 _CONNECT_SECONDS = 15.0
 _CALL_SECONDS = 30.0
@@ -158,7 +158,7 @@ class Scheduler:
         if isinstance(answer, ModuleNotFoundError | AttributeError):
             raise UsageError(
                 f"Dask worker {worker}: there is no bkctl {__version__} ({answer}); install "
-                f"bkctl[dask]=={__version__} there"
+                "it there from a checkout of that version: pip install '.[dask]'"
             )
         if not isinstance(answer, bridge.About):
             raise BkctlError(f"Dask worker {worker} does not answer")
@@ -204,9 +204,7 @@ def _connected(address: str) -> Any:
         dask.config.set({"logging.distributed": "critical"})
         import distributed
     except ImportError:
-        raise UsageError(
-            "--executor dask:// needs Dask's distributed; pip install 'bkctl[dask]'"
-        ) from None
+        raise missing_library("--executor dask://", "distributed>=2024.8") from None
     for name in ("distributed", "tornado.application", "asyncio"):
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     warnings.filterwarnings("ignore", module="distributed")
