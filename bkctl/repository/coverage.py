@@ -111,8 +111,9 @@ def link_of(
     """Return the keys that a backup covered. Raise StorageError."""
     name = backup_dir.name
     if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
+        is_empty = bool(meta.br_version) and not meta.files
         try:
-            tables = read_table_scope(backup_dir, meta.start_version, has_files=bool(meta.files))
+            tables = read_table_scope(backup_dir, meta.start_version, is_empty_of_br=is_empty)
         except CorruptionError:
             # The catalog and verify report the corrupt schemas. Only the files' keys are certain.
             tables = TableScope()

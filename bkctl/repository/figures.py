@@ -68,7 +68,8 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
     is_log = by_br and bool(head.start_version) and not (head.end_version or sums.files)
     tables = None
     if by_br and not is_log:
-        tables = read_table_scope(backup_dir, start_of(head), has_files=bool(sums.files))
+        is_empty = bool(head.br_version) and not sums.files
+        tables = read_table_scope(backup_dir, start_of(head), is_empty_of_br=is_empty)
     return MetaFigures(
         cluster_id=head.cluster_id,
         start_version=start_of(head),

@@ -151,15 +151,18 @@ def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
     )
 
 
-def read_table_scope(backup_dir: BackupDir, start_ts: int, *, has_files: bool) -> TableScope | None:
+def read_table_scope(
+    backup_dir: BackupDir, start_ts: int, *, is_empty_of_br: bool
+) -> TableScope | None:
     """Read the scope of a backup of tables that starts at `start_ts` (0 for a full backup).
 
-    Return None if it has files but no schemas: TiKV's backup endpoint was then called without br.
+    Return None if it has no schemas and is not `is_empty_of_br`, which means that br found nothing
+    to back up: TiKV's backup endpoint was then called by another program.
     Raise as `BackupDir.load_meta` does.
     """
     databases: set[str] = set()
     tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)
-    if has_files and not databases:
+    if not databases and not is_empty_of_br:
         return None
     scope = TableScope(tuple(sorted(databases)), _intern(tuple(tables)))
     return replace(scope, ddl=_read_ddl_effects(backup_dir, start_ts)) if start_ts else scope
