@@ -1,141 +1,115 @@
-"""A MariaDB of our own, which loads exports as a person would and says what it has."""
+"""A private MariaDB server that is not on UTC, and a connection to it or to a TiDB."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from urllib.parse import unquote
 
 import pymysql
 import pytest
 from pymysql import converters
 
+from bkctl.tidb.create_table import quoted
 from tests.export.exported import Row
+from tests.storage.servers import free_port
 
-_EMPTY_QUERY = 1065
-_ROWS = re.compile(r".+\.\d{13,}\.sql")
+TIME_ZONE = "+08:00"
 _OPTIONS = [
     "--no-defaults",
     "--skip-grant-tables",
-    "--skip-networking",
+    "--bind-address=127.0.0.1",
+    "--skip-name-resolve",
+    f"--default-time-zone={TIME_ZONE}",
     "--local-infile=1",
     "--innodb-buffer-pool-size=8M",
     "--innodb-log-file-size=4M",
     "--innodb-flush-log-at-trx-commit=0",
     "--skip-innodb-doublewrite",
+    "--skip-innodb-file-per-table",
+    "--skip-sync-frm",
 ]
 _ESCAPES = {each: converters.encoders[each] for each in (int, str, bool)}
+_SYSTEM = {"information_schema", "metrics_schema", "mysql", "performance_schema", "sys"}
 
 
-class MariaDb:
-    """A client of the server behind a socket."""
+class Server:
+    """A session in UTC with a server on the loopback interface; only TiDB has a `status_port`."""
 
-    def __init__(self, socket: str) -> None:
+    def __init__(self, port: int) -> None:
+        self.port, self.status_port = port, 0
         self._connection = pymysql.connect(
-            unix_socket=socket,
+            host="127.0.0.1",
+            port=port,
             user="root",
             charset="utf8mb4",
             autocommit=True,
-            local_infile=True,
             use_unicode=False,
             conv=_ESCAPES,
+            init_command="SET time_zone = '+00:00', foreign_key_checks = 0",
         )
 
+    @property
+    def is_tidb(self) -> bool:
+        return bool(self.status_port)
+
     def rows(self, statement: str) -> list[Row]:
-        """What a statement gives, as text or bytes."""
+        """Return the result of a statement, with every value as bytes."""
         with self._connection.cursor() as cursor:
             cursor.execute(statement)
             return [tuple(row) for row in cursor.fetchall()]
 
-    def load(self, folder: Path) -> None:
-        """Run an export's files of SQL: databases, then tables, rows, and views.
+    def column(self, statement: str) -> list[bytes | None]:
+        """Return the first column of the result of a statement."""
+        return [row[0] for row in self.rows(statement)]
 
-        What there was of an earlier one goes.
-        """
-        for (name,) in self.rows("SHOW DATABASES"):
-            if name not in (b"information_schema", b"sys", b"performance_schema"):
-                self.rows(f"DROP DATABASE `{(name or b'').decode()}`")
-        files = sorted(folder.glob("*.sql"))
-        others = [each for each in files if "-schema" not in each.name]
-        for path in [each for each in files if each.name.endswith("-create.sql")]:
-            self._run(path)
-        for ending in ("-schema-sequence.sql", "-schema.sql"):
-            for path in [each for each in files if each.name.endswith(ending)]:
-                self._run_in(path)
-        for path in others:
-            if _ROWS.fullmatch(path.name):
-                self._run_in(path)
-        for path in [each for each in files if each.name.endswith("-schema-view.sql")]:
-            self._run_in(path)
-
-    def use(self, path: Path) -> tuple[str, str]:
-        """Go to the database that a file is for; that, and the table."""
-        database, table = map(unquote, re.split(r"\.|-schema", path.name)[:2])
-        self.rows(f"USE `{database}`")
-        return database, table
-
-    def _run_in(self, path: Path) -> None:
-        self.use(path)
-        self._run(path)
-
-    def _run(self, path: Path) -> None:
-        for statement in path.read_text().split(";\n")[:-1]:
-            try:
-                self.rows(statement)
-            except pymysql.MySQLError as e:
-                if e.args[0] != _EMPTY_QUERY:  # of what is for TiDB alone
-                    raise AssertionError(f"{path.name}: {e}") from e
+    def clear(self) -> None:
+        """Drop all databases but the server's own."""
+        for name in self.column("SHOW DATABASES"):
+            if name is not None and name.decode().lower() not in _SYSTEM:
+                self.rows(f"DROP DATABASE {quoted(name.decode())}")
 
     def close(self) -> None:
         self._connection.close()
 
 
 @contextmanager
-def running() -> Iterator[MariaDb]:
+def running() -> Iterator[Server]:
     """Start the server, which ends with the block; skip the test where there is none."""
     path = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
     program = shutil.which("mariadbd", path=path)
     if program is None:
         pytest.skip("MariaDB is not installed (Debian's mariadb-server-core)")
     with tempfile.TemporaryDirectory(prefix="bkctl-mariadb-") as folder:
-        socket = f"{folder}/socket"
         data = Path(folder, "data")
         data.mkdir()
         user = ["--user=root"] if os.geteuid() == 0 else []
-        log = Path(folder, "log")
-        places = f"--datadir={data}", f"--socket={socket}", f"--log-error={log}"
-        server = subprocess.Popen(
-            [program, *_OPTIONS, *user, *places],
+        log, port = Path(folder, "log"), free_port()
+        places = f"--datadir={data}", f"--socket={folder}/socket", f"--log-error={log}"
+        process = subprocess.Popen(
+            [program, *_OPTIONS, *user, *places, f"--port={port}"],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
         try:
-            client = _connected(server, socket, log)
-            yield client
-            client.close()
+            server = connected(process, port, log)
+            yield server
+            server.close()
         finally:
-            server.kill()
-            server.wait()
+            process.kill()
+            process.wait()
 
 
-def _connected(server: subprocess.Popen[bytes], socket: str, log: Path) -> MariaDb:
+def connected(process: subprocess.Popen[bytes], port: int, log: Path) -> Server:
+    """Return a session with a server that is starting, as soon as it accepts one."""
     waited = threading.Event()
-    while server.poll() is None:
+    while process.poll() is None:
         with suppress(pymysql.OperationalError):
-            return MariaDb(socket)
+            return Server(port)
         waited.wait(0.05)
-    raise RuntimeError(f"MariaDB ended with {server.returncode}: {log.read_text()[-500:]}")
-
-
-def columns_of(file: Path) -> Sequence[str]:
-    """The names in the first line of a file of CSV."""
-    with file.open("rb") as lines:
-        names = re.findall(r'"((?:[^"\\]|\\.)*)"', lines.readline().decode())
-    return [re.sub(r"\\(.)", r"\1", each) for each in names]
+    raise RuntimeError(f"the server ended with {process.returncode}: {log.read_text()[-500:]}")

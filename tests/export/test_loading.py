@@ -1,0 +1,298 @@
+"""Each recipe of the manual loads an export into a real server, which then has the same data."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import zstandard
+
+from bkctl.tidb.create_table import quoted
+from tests.export import awkward
+from tests.export.exported import RealTidb, Row, export
+from tests.export.mariadb import Server, running
+from tests.export.recipes import BY_HAND, CLIENT, LIGHTNING, SCRIPT, recipe, run
+from tests.export.shop import Shop
+from tests.export.tidb_server import running_tidb
+from tests.real.stores import require_real, unpack
+
+pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("sql-servers")]
+
+RECIPES = pytest.mark.parametrize(
+    ("server", "heading"),
+    [("mariadb", SCRIPT), ("tidb", SCRIPT), ("tidb", LIGHTNING)],
+    ids=["mariadb", "tidb", "lightning"],
+    indirect=["server"],
+)
+SERVERS = pytest.mark.parametrize("server", ["mariadb", "tidb"], indirect=True)
+FORMATS = pytest.mark.parametrize("kind", ["sql", "csv"])
+NOT_IN_MARIADB = {
+    "edge.list_default",
+    "shop.by_list",
+    "shop.defaults",
+    "shop.global_pk",
+    "shop.globals",
+    "shop.temp",
+}
+"""The tables with a DEFAULT partition, UUID_TO_BIN, a global index, or global temporary rows."""
+
+
+@pytest.fixture(scope="module")
+def mariadb() -> Iterator[Server]:
+    with running() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def tidb() -> Iterator[Server]:
+    with running_tidb() as server:
+        yield server
+
+
+@pytest.fixture
+def server(request: pytest.FixtureRequest) -> Server:
+    """The server that the test's parameter names, without databases."""
+    chosen: Server = request.getfixturevalue(getattr(request, "param", "mariadb"))
+    chosen.clear()
+    return chosen
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return awkward.make_awkward(tmp_path_factory.mktemp("awkward") / "store")
+
+
+@pytest.fixture(scope="module")
+def tidb85(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
+    """The store of a real TiDB 8.5, and SQL's answers at its last moment."""
+    packed = (require_real("tidb85") / "tables.json.zst").read_bytes()
+    answers = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())
+    (unpacked,) = unpack("tidb85", tmp_path_factory.mktemp("tidb85"))
+    return unpacked, answers["moments"][-1]
+
+
+@RECIPES
+@FORMATS
+def test_awkward_values_and_names_are_unchanged(
+    store: Path, tmp_path: Path, server: Server, heading: str, kind: str
+) -> None:
+    options = ["--filter=*.*", "--filter=!mysql.*", "--filter=!shop.invalid"]
+    options += ["--time-zone=-03:30"] if kind == "csv" else []
+    if not server.is_tidb:  # The long name does not fit in the name of MariaDB's own file.
+        options += ["--filter=!*.表*"]
+    out = tmp_path / "an export"
+    export(out, "--db", store, "--format", kind, "--compression", "gzip", *options)
+    if heading == LIGHTNING:  # The manual's remedy for the error value of an ENUM.
+        config = out / "lightning.toml"
+        config.write_text(config.read_text("utf-8").replace("STRICT_ALL_TABLES,", ""), "utf-8")
+    warnings = run(recipe(heading), out, server)
+    check_orders(server)
+    assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
+    assert server.column("SELECT v + 0 FROM shop.bits ORDER BY id") == b"49 0 92 255".split()
+    enums = server.column("SELECT v + 0 FROM shop.enums ORDER BY id")
+    assert enums == [b"1", b"0", b"2", b"3", None]
+    doubles = server.column("SELECT d FROM shop.reals ORDER BY id")
+    assert [float(each or 0) for each in doubles] == awkward.DOUBLES
+    hostile = quoted(awkward.HOSTILE.replace("\n", ""), awkward.HOSTILE)
+    assert server.column(f"SELECT {quoted(awkward.HOSTILE)} FROM {hostile}") == [b"x"]
+    for name, (*_, following) in awkward.SEQUENCES.items():
+        values = [server.column(f"SELECT NEXTVAL(shop.{name})")[0] for _ in following]
+        assert values == [b"%d" % each for each in following], name
+    if kind == "sql":
+        floats = server.column("SELECT ABS(f + 0e0) FROM shop.reals WHERE id < 2")
+        assert [float(each or 0) for each in floats] == [awkward.LARGEST_FLOAT] * 2
+        expected = [b"DOUBLE", b"INTEGER"]
+        assert json_types(server, "$.double", "$.integer") == expected
+    else:
+        assert "table shop.orders, column details: CSV has JSON as text" in warnings
+        assert "table shop.reals, column f: CSV has only six digits" in warnings
+    if server.is_tidb:
+        long = quoted(awkward.LONG_DATABASE, awkward.LONG)
+        assert server.column(f"SELECT v FROM {long}") == [b"y"]
+        assert server.rows("SELECT * FROM shop.random") == [(b"0", b"z")]
+        assert "AUTO_RANDOM(5)" in definition(server, "shop.random")
+        assert "NONCLUSTERED" in definition(server, "shop.heap")
+    if server.is_tidb and (kind, heading) == ("sql", SCRIPT):
+        types = json_types(server, "$.datetime", "$.time", "$.bytes")
+        assert types == [b"DATETIME", b"TIME", b"BLOB"]
+        assert server.column(
+            "SELECT JSON_TYPE(JSON_EXTRACT(JSON_EXTRACT(details, '$.*'), '$[0][0]')) "
+            "FROM shop.orders WHERE id = 0"
+        ) == [b"DATE"]
+
+
+@SERVERS
+@FORMATS
+def test_one_table_is_loaded_by_hand(
+    store: Path, tmp_path: Path, server: Server, kind: str
+) -> None:
+    out = tmp_path / "out"
+    export(out, "--db", store, "--format", kind, "--filter", "shop.orders")
+    commands = recipe(BY_HAND).splitlines()
+    if kind == "csv":
+        commands[-1] = f"{CLIENT} --local-infile shop -e {shlex.quote(recipe(BY_HAND, 'sql'))}"
+    run("\n".join(commands), out, server)
+    check_orders(server)
+
+
+def test_views_partitions_and_keys_of_no_table_are_loaded(
+    shop: Shop, tmp_path: Path, server: Server
+) -> None:
+    how = "--at", shop.second, "--format", "sql", "--file-size", 500
+    export(tmp_path / "out", "--db", shop.path, *how)
+    server.rows("SET GLOBAL autocommit = 0")
+    try:
+        run(recipe(SCRIPT), tmp_path / "out", server)
+    finally:
+        server.rows("SET GLOBAL autocommit = 1")
+    for name, rows in shop.tables(shop.second).items():
+        assert sorted(server.rows(f"SELECT * FROM {quoted(*name)}"), key=repr) == rows
+    assert server.rows("SELECT COUNT(*) FROM shop.seen") == [(b"210",)]
+    assert server.rows("SELECT NEXTVAL(shop.numbers)") == [(b"42",)]
+    pairs = server.rows("SELECT `key`, value FROM tikv.pairs ORDER BY `key`")
+    assert pairs == shop.others(shop.second)
+    assert (b"empty",) in server.rows("SHOW DATABASES")
+
+
+@SERVERS
+@FORMATS
+def test_lost_or_changed_rows_fail_their_table_and_no_other(
+    store: Path, tmp_path: Path, server: Server, kind: str
+) -> None:
+    out = tmp_path / "out"
+    tables = [f"shop.{name}" for name in ("latin", "bits", "enums", "invalid", "orders")]
+    export(out, "--db", store, "--format", kind, *(f"--filter={name}" for name in tables))
+    schema = out / "shop.latin-schema.sql"
+    original = schema.read_text()
+    schema.write_text(original.replace("varchar(64)", "varchar(2)"))
+    next(out.glob("shop.bits.*")).write_bytes(b"")
+    next(out.glob("shop.enums.*")).unlink()
+    errors = run(recipe(SCRIPT), out, server, code=1)
+    assert set(re.findall(r"^error: .*?table (shop\.\w+)", errors, re.M)) == set(tables[:-1])
+    assert "table shop.bits has 0 rows, but the export has 4" in errors
+    check_orders(server)
+
+    schema.write_text(original)
+    server.rows("DROP TABLE shop.latin")
+    run(f"bash /srv/saved/load.sh --table shop.latin {CLIENT}", out, server)
+    assert server.column("SELECT BINARY v FROM shop.latin ORDER BY id") == awkward.LATIN1
+    errors = run(f"bash /srv/saved/load.sh --table shop.none {CLIENT}", out, server, code=1)
+    assert "--table shop.none: the export has no such table" in errors
+
+
+@pytest.mark.parametrize("server", ["tidb"], indirect=True)
+def test_lightning_does_not_replace_invalid_text(
+    store: Path, tmp_path: Path, server: Server
+) -> None:
+    export(tmp_path / "out", "--db", store, "--filter", "shop.invalid")
+    assert "Incorrect string value" in run(recipe(LIGHTNING), tmp_path / "out", server, code=1)
+
+
+@pytest.mark.parametrize("server", ["tidb"], indirect=True)
+def test_nothing_is_loaded_while_tidb_discards_check_constraints(
+    tidb85: tuple[Path, dict[str, Any]], tmp_path: Path, server: Server
+) -> None:
+    export(tmp_path / "out", "--db", tidb85[0], "--filter", "crm.checked")
+    server.rows("SET GLOBAL tidb_enable_check_constraint = OFF")
+    errors = run(recipe(SCRIPT), tmp_path / "out", server, code=1)
+    assert b"crm" not in server.column("SHOW DATABASES")
+    server.rows(re.findall(r"Run (SET [^;]+);", errors)[0])
+    run(recipe(SCRIPT), tmp_path / "out", server)
+
+
+@FORMATS
+def test_the_tables_of_tidb_5_have_the_same_rows(
+    real_tidb: RealTidb, tmp_path: Path, server: Server, kind: str
+) -> None:
+    export(tmp_path / "out", "--db", real_tidb.store, "--format", kind)
+    run(recipe(SCRIPT), tmp_path / "out", server)
+    assert compare_rows(server, real_tidb.said) > 4000
+
+
+@RECIPES
+@FORMATS
+def test_the_tables_of_tidb_8_have_the_same_rows(
+    tidb85: tuple[Path, dict[str, Any]], tmp_path: Path, server: Server, heading: str, kind: str
+) -> None:
+    source, moment = tidb85
+    export(tmp_path / "out", "--db", source, "--at", moment["ts"], "--format", kind)
+    errors = run(recipe(heading), tmp_path / "out", server, code=0 if server.is_tidb else 1)
+    refused = set(re.findall(r"^error: cannot create (\S+) from", errors, re.M))
+    assert refused == (set() if server.is_tidb else NOT_IN_MARIADB)
+    tables = {name: table for name, table in moment["tables"].items() if name not in refused}
+    assert compare_rows(server, tables) > 2300
+    assert server.column("SELECT NEXTVAL(shop.sq_down)") == [b"496"]
+    assert server.column("SELECT NEXTVAL(shop.sq)") == [b"160"]
+    server.rows("INSERT INTO edge.big_ids (v) VALUES (2)")
+    assert server.column("SELECT id > 1e19 FROM edge.big_ids WHERE v = 2") == [b"1"]
+    if server.is_tidb:
+        for name, table in tables.items():
+            loaded = definition(server, quoted(table["db"], table["name"]))
+            assert features(loaded) == features(table["create"]), name
+
+
+def check_orders(server: Server) -> None:
+    """Check the ID 0, the GBK text and the TIMESTAMPs of shop.orders."""
+    found = server.rows("SELECT id, customer FROM shop.orders ORDER BY id")
+    assert found == [(b"%d" % row, text.encode()) for row, text in enumerate(awkward.TEXTS)]
+    paid = server.column("SELECT paid FROM shop.orders WHERE id < 3 ORDER BY id")
+    assert paid == [awkward.PAID.encode(), b"0000-00-00 00:00:00", None]
+
+
+def json_types(server: Server, *paths: str) -> list[bytes | None]:
+    types = ", ".join(f"JSON_TYPE(JSON_EXTRACT(details, '{path}'))" for path in paths)
+    return list(server.rows(f"SELECT {types} FROM shop.orders WHERE id = 0")[0])
+
+
+def definition(server: Server, name: str) -> str:
+    return (server.rows(f"SHOW CREATE TABLE {name}")[0][1] or b"").decode()
+
+
+def features(create: str) -> list[str]:
+    """Return the parts of a definition that only TiDB has, without the counters."""
+    return sorted(re.findall(r"/\*T!(?!\[auto_rand_base).*?\*/|CHECK \(.*\)|NOT ENFORCED", create))
+
+
+def compare_rows(server: Server, tables: dict[str, Any]) -> int:
+    """Check that the server has the rows that SQL returned from the source; return their number."""
+    compared = 0
+    for name, table in tables.items():
+        if table["kind"] != "BASE TABLE":
+            continue
+        types = dict(re.findall(r"^  `(\w+)` (float|double|json)", table["create"], re.M))
+        # MariaDB displays these types differently, and only six digits of a FLOAT.
+        kinds = [None if server.is_tidb else types.get(each) for each in table["columns"]]
+        shown = (
+            f"CAST({quoted(each)} AS DOUBLE)" if kind == "float" else quoted(each)
+            for each, kind in zip(table["columns"], kinds, strict=True)
+        )
+        found = server.rows(f"SELECT {','.join(shown)} FROM {quoted(*name.split('.', 1))}")
+        wanted = [tuple(map(as_bytes, row)) for row in table["rows"]]
+        assert comparable(found, kinds) == comparable(wanted, kinds), name
+        compared += len(found)
+    return compared
+
+
+def as_bytes(value: Any) -> bytes | None:
+    """Return a recorded value, which is text, hexadecimal bytes or NULL."""
+    if value is None:
+        return None
+    return bytes.fromhex(value["hex"]) if isinstance(value, dict) else value.encode()
+
+
+def comparable(rows: list[Row], kinds: list[str | None]) -> list[list[object]]:
+    return sorted((list(map(parsed, row, kinds)) for row in rows), key=repr)
+
+
+def parsed(value: bytes | None, kind: str | None) -> object:
+    if value is None or kind is None:
+        return value
+    if kind == "json":
+        return re.sub(rb"(?<=\d)\.0(?=[,\]}]|$)", b"", value)  # TiDB displays 10.0 as 10.
+    return np.float32(value) if kind == "float" else float(value)
