@@ -46,8 +46,8 @@ HELP = """\
 Tables as files, with no cluster: of a backup with all it builds on (its NAME, latest, the default,
 or --at TS for the newest that ends there or before), or straight from the stores of a TiKV cluster
 (--db), be it dead. Files are named as TiDB's dumpling names them, with the statements that make
-databases and tables beside them, so that TiDB's Lightning and IMPORT INTO, mysql, LOAD DATA,
-DuckDB, Spark and others take them as they are. Generated columns are left out of the rows.
+databases and tables beside them. A CSV or SQL export includes load.sh, which loads it into TiDB,
+MySQL or MariaDB, and lightning.toml for TiDB Lightning. Generated columns are left out of the rows.
 
 Keys of no table (TiKV without TiDB, raw pairs) come as a table tikv.pairs: key, value, time of
 commit, expiry. --to must be empty; it is whole once it has a file metadata. What a type of Parquet

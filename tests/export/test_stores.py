@@ -32,6 +32,8 @@ def test_a_tidb_without_tables_has_databases(tmp_path: Path) -> None:
     done = export(tmp_path / "out", "--db", tmp_path / "store")
     assert "there was nothing to export" in done.stderr
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [
+        "lightning.toml",
+        "load.sh",
         "lone-schema-create.sql",
         "metadata",
         "test-schema-create.sql",

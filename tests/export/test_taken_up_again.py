@@ -50,7 +50,7 @@ def test_killed_at_any_moment_it_becomes_whole(
     assert found == shop.tables(shop.second)
     whole = {"metadata"} if is_whole else set()
     left = {path.name for path in out.iterdir() if path.suffix not in (".csv", ".sql")}
-    assert whole or left == {"metadata"}
+    assert whole or left == {"metadata", "load.sh", "lightning.toml"}
 
 
 def test_interrupted_it_says_how_to_go_on(

@@ -28,6 +28,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.restore.export.destination import Destination, Wide
+from bkctl.restore.export.load_files import load_files
 from bkctl.restore.export.report import ExportReport, LeftOutTable, TableCounts
 from bkctl.restore.export.request import ExportRequest
 from bkctl.restore.export.row_files import DAMAGED, TooNarrowColumnError
@@ -115,7 +116,7 @@ def export(
         )
         report = replace(report, notes=(*report.notes, *schemas.notes))
         if report.is_whole:
-            report = _finish(destination, contents, schemas, files, report, begun)
+            report = _finish(request, destination, contents, schemas, files, report, begun)
     return replace(report, seconds=round(time.time() - begun, 3))
 
 
@@ -282,6 +283,7 @@ def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
 
 
 def _finish(
+    request: ExportRequest,
     destination: Destination,
     contents: Contents,
     schemas: SchemaFiles,
@@ -304,8 +306,9 @@ def _finish(
     pairs = contents.tables.pairs
     if pairs is not None and any(file.cf == pairs.stem for file in files):
         schemas.add_pairs(pairs)
-    side_by_side(lambda each: destination.write(*each), schemas.texts.items())
-    named += schemas.texts
+    texts = schemas.texts | load_files(request, schemas, files)
+    side_by_side(lambda each: destination.write(*each), texts.items())
+    named += texts
     destination.finish(_metadata(report, begun), named)
     return replace(report, damaged=damaged)
 
