@@ -18,9 +18,9 @@ def last_value(table: Table) -> int:
     # br lets a counter at the largest value overflow; no sequence can reach the smallest one.
     is_overflow = table.auto_inc_id == -MAX_SIGNED - 1
     last = MAX_SIGNED if is_overflow else table.auto_inc_id - 1
-    return (
-        min(last, sequence.max_value) if sequence.increment > 0 else max(last, sequence.min_value)
-    )
+    if sequence.increment > 0:
+        return min(max(last, sequence.min_value - 1), sequence.max_value)
+    return max(min(last, sequence.max_value + 1), sequence.min_value)
 
 
 def restart_statements(table: Table, name: str) -> list[str]:

@@ -27,6 +27,8 @@ from tests.tidb.random_ddl import SHARED, Definition, random_definition
 _SETTINGS = (
     "SET SESSION sql_mode = '', time_zone = '+00:00', foreign_key_checks = 1",
     "SET GLOBAL tidb_enable_check_constraint = ON, GLOBAL tidb_enable_foreign_key = ON",
+    # TiDB would retry some invalid schema changes for many minutes.
+    "SET GLOBAL tidb_ddl_error_count_limit = 2",
     # Background work only makes the many small statements slower.
     "SET GLOBAL tidb_enable_dist_task = OFF, GLOBAL tidb_ddl_enable_fast_reorg = OFF",
     "SET GLOBAL tidb_ttl_job_enable = OFF, GLOBAL tidb_enable_auto_analyze = OFF",
