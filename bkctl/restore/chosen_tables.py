@@ -14,7 +14,7 @@ from bkctl.tidb.model import PUBLIC, Column, ForeignKey, Name, PartitionDefiniti
 from bkctl.tidb.renames import Renames, TableName, with_new_names
 from bkctl.tidb.schemas import Document, SchemaReader, TableInfo
 from bkctl.tidb.stored_default import describe_read_time, with_read_time
-from bkctl.tidb.support import UnsupportedTableError, describe_unset_options, read_supported_model
+from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
 from bkctl.tidb.table_filter import TableFilter
 
 ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
@@ -86,7 +86,7 @@ def choose_tables(
         if table.document.get("state") != PUBLIC:  # It was being created or dropped.
             continue
         kept, notes = _what_can_come(with_read_time(_with_new_names(model, moved), end_ts))
-        notes += [*describe_read_time(model, end_ts), *describe_unset_options(table.document)]
+        notes += [*describe_read_time(model, end_ts), *describe_omissions(table.document)]
         chosen.append(ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes)))
     return tuple(chosen)
 

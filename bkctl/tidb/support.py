@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.tidb.create_table import create_statement
-from bkctl.tidb.model import Table, read_model
+from bkctl.tidb.model import Index, IndexColumn, Table, read_model
 from bkctl.tidb.schemas import Document, TableInfo
 from bkctl.tidb.stored_default import stored_default, with_read_time
 
+_HIDDEN_PREFIX = "_v$_"
 _REMEDY = "use a newer bkctl, or restore the entire backup into an empty cluster"
 
 
@@ -99,6 +101,8 @@ def read_known_model(document: Document) -> Table:
         raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
     if problem := _find_inconsistency(table):
         raise UnsupportedTableError(f"its metadata is inconsistent: {problem}; {_REMEDY}")
+    if broken := _find_broken_indexes(table):
+        return replace(table, index_info=[each for each in table.indexes if each not in broken])
     return table
 
 
@@ -128,8 +132,10 @@ def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], D
     return table
 
 
-def describe_unset_options(document: Document) -> Iterator[str]:
-    """Yield a note for each known option that affects no data and that bkctl does not recreate."""
+def describe_omissions(document: Document) -> Iterator[str]:
+    """Yield a note for each part of a supported table that bkctl does not recreate."""
+    for index in _find_broken_indexes(read_model(document, "")):
+        yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set"
     indexes = document.get("index_info")
@@ -158,11 +164,27 @@ def _is_set(value: object) -> bool:
     return bool(value)
 
 
+def _find_broken_indexes(table: Table) -> list[Index]:
+    """Return the indexes that refer to a missing column.
+
+    In TiDB 8.5, REMOVE PARTITIONING drops the hidden column of a global expression index, and a
+    column that is added later takes its offset.
+    """
+    columns = table.cols or []
+
+    def exists(part: IndexColumn) -> bool:
+        if not 0 <= part.offset < len(columns):
+            return False
+        found, name = columns[part.offset], part.name.folded
+        return found.hidden or found.name.folded == name or not name.startswith(_HIDDEN_PREFIX)
+
+    return [index for index in table.indexes if not all(map(exists, index.columns))]
+
+
 def _find_inconsistency(table: Table) -> str:
-    """Return the first reference in a table that leads nowhere, or an empty string."""
-    for index in table.indexes:
-        if not all(0 <= each.offset < len(table.cols or ()) for each in index.columns):
-            return f"index {index.name.text!a} refers to a column that does not exist"
+    """Return why the rows of a table cannot be interpreted, or an empty string."""
+    if any(index.is_primary for index in _find_broken_indexes(table)):
+        return "the primary key refers to a column that does not exist"
     needs_key = table.is_clustered or table.auto_random_bits
     if needs_key and table.view is None and table.sequence is None and not table.primary_columns:
         return "the clustered primary key has no columns"

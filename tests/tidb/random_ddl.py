@@ -55,6 +55,7 @@ def random_definition(seed: int) -> Definition:
 
 
 def _sequence(random: Random, name: str) -> Definition:
+    name = name.replace(".", "_")  # TiDB's NEXTVAL cannot find a name that contains a dot.
     low = random.choice((-1000, -20, 1, 50))
     high = low + random.choice((10, 25, 5000))
     step = random.choice((1, 1, 3, 7, -1, -3))

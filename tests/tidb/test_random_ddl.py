@@ -24,6 +24,10 @@ SOURCE, COPY = "bkctl_random", "bkctl_random_copy"
 _COUNTERS = re.compile(r" AUTO_INCREMENT=-?\d+| /\*T!\[auto_rand_base\] \S+ \*/")
 _NOT_RESTORED = re.compile(r" /\*T!\[placement\] .*? \*/| /\*T!\[ttl\] TTL_ENABLE='\w+' \*/")
 _MINUTES = 60
+# CREATE TABLE normalizes these: zero fractions after MODIFY COLUMN, and the padding of a binary
+# default that TiDB's metadata has made too long by replacing a byte with U+FFFD.
+_NORMALIZED = re.compile(r"(?<=:\d\d)\.0+(?=')|(?<=\ufffd)(?:\\0)+")
+_LEFT_OUT = re.compile(r"(foreign key|index) .* is left out")
 
 
 class State(NamedTuple):
@@ -74,7 +78,14 @@ def run(*args: object) -> str:
 
 
 def read_definition(server: RealServer, name: str) -> str:
-    return _COUNTERS.sub("", server.show_create(name)).replace(COPY, SOURCE)
+    return _NORMALIZED.sub("", _COUNTERS.sub("", server.show_create(name))).replace(COPY, SOURCE)
+
+
+def find_changed(notes: dict[str, Iterable[str]]) -> set[str]:
+    """Return the tables with a note that a key is left out; TiDB itself has broken those keys."""
+    changed = {name for name, own in notes.items() if any(map(_LEFT_OUT.search, own))}
+    assert len(changed) <= len(notes) // 100, changed
+    return changed
 
 
 def read_states(
@@ -97,9 +108,11 @@ def read_states(
     return states
 
 
-def find_differences(wanted: dict[str, State], found: dict[str, State]) -> Iterator[str]:
+def find_differences(
+    wanted: dict[str, State], found: dict[str, State], changed: set[str]
+) -> Iterator[str]:
     for name, state in wanted.items():
-        if found[name].create != state.create:
+        if found[name].create != state.create and name not in changed:
             yield f"{name}: is\n{found[name].create}\ninstead of\n{state.create}"
         if found[name].rows != state.rows:
             yield f"{name}: has the rows {found[name].rows} instead of {state.rows}"
@@ -144,7 +157,8 @@ def test_tidb_creates_the_same_tables_from_exported_definitions(
     texts = SchemaFiles([], tables, [policy]).texts
     notes = [note for table in tables for note in table.notes]
     assert load(server, {name: text.encode() for name, text in texts.items()}, notes) == []
-    assert {name: read_definition(server, name) for name in infos} == wanted
+    changed = find_changed({each.name: each.notes for each in tables})
+    assert [n for n in infos if read_definition(server, n) != wanted[n] and n not in changed] == []
 
 
 @pytest.mark.thorough
@@ -156,9 +170,16 @@ def test_random_tables_survive_an_export(
         where = ("--storage", source.repository, "--to", tmp_path / ending)
         report = run("export", *where, "--json", "--format", ending, "--filter", f"{SOURCE}.*")
     files = {path.name: path.read_bytes() for path in (tmp_path / "sql").iterdir()}
-    assert load(server, files, json.loads(report)["notes"]) == []
+    notes = json.loads(report)["notes"]
+    assert load(server, files, notes) == []
+    changed = find_changed(
+        {
+            name: [e for e in notes if e.startswith(f"table {SOURCE}.{name}: ")]
+            for name in source.states
+        }
+    )
     found = read_states(server, COPY, source.definitions)
-    assert list(find_differences(source.states, found)) == []
+    assert list(find_differences(source.states, found, changed)) == []
 
 
 @pytest.mark.thorough
@@ -167,7 +188,8 @@ def test_random_tables_survive_a_restore(server: RealServer, source: Source) -> 
     server.run(f"DROP DATABASE IF EXISTS {COPY}")
     target = ("--pd", require("BKCTL_TEST_PD"), "--tidb", server.address)
     tables = ("--filter", f"{SOURCE}.*", "--rename", f"{SOURCE}={COPY}")
-    run("restore", "--storage", source.repository, *target, *tables)
+    report = json.loads(run("restore", "--storage", source.repository, *target, *tables, "--json"))
+    changed = find_changed({e["name"].partition(".")[2]: e["notes"] for e in report["tables"]})
     wanted, found = (
         {
             name: each._replace(create=_NOT_RESTORED.sub("", each.create))
@@ -175,7 +197,7 @@ def test_random_tables_survive_a_restore(server: RealServer, source: Source) -> 
         }
         for of in (source.states, read_states(server, COPY, source.definitions))
     )
-    assert list(find_differences(wanted, found)) == []
+    assert list(find_differences(wanted, found, changed)) == []
     low = {
         name: (found[name].next_ids, state.next_ids)
         for name, state in wanted.items()

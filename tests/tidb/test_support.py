@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.tidb.model import Table
 from bkctl.tidb.schemas import DatabaseInfo, read_table, to_json
-from bkctl.tidb.support import UnsupportedTableError, read_supported_model
+from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
 from tests.tidb.made import column, index, name_of, partitioned, sequence_info, table_info
 
 KEY = column(1, "id", 515, 8)
@@ -35,7 +35,10 @@ def read(**more: Any) -> Table:
         ({"cols": [KEY, column(2, "v", kind=1) | {"origin_default": "1e30"}]}, "default '1e30'"),
         ({"cols": [{"id": 1}]}, "not a valid TableInfo"),
         ({"cols": [column(1, "id")]}, "primary key has no columns"),
-        ({"cols": [KEY], "index_info": [index(1, "i")]}, "column that does not exist"),
+        (
+            {"cols": [KEY], "index_info": [index(1, "i") | {"is_primary": True}]},
+            "column that does not exist",
+        ),
         ({"index_info": [index(1, "i") | {"global_index_version": 2}]}, "global_index_version 2"),
         ({"index_info": [index(1, "i") | {"hybrid_index": {"a": 1}}]}, "hybrid_index"),
         ({"partition": partitioned([8]) | {"type": 5}}, "partitioning type 5"),
@@ -47,6 +50,15 @@ def read(**more: Any) -> Table:
 def test_unknown_metadata_is_refused(more: dict[str, Any], cause: str) -> None:
     with pytest.raises(UnsupportedTableError, match=cause):
         read(**more)
+
+
+@pytest.mark.parametrize("offset", [1, 2])
+def test_an_index_on_a_missing_hidden_column_is_left_out(offset: int) -> None:
+    parts = [{"name": name_of("_V$_e_0"), "offset": offset}]
+    indexes = [index(1, "e") | {"idx_cols": parts}, index(2, "kept")]
+    assert [each.name.text for each in read(index_info=indexes).indexes] == ["kept"]
+    (note,) = describe_omissions(table_info(7, "t", index_info=indexes))
+    assert note.startswith("index 'e' is left out")
 
 
 @pytest.mark.parametrize("unset", [None, 0, False, "", [], {"O": "", "L": ""}])

@@ -66,6 +66,7 @@ def write_tables(tidb: MadeTidb) -> None:
         "checked": {"constraint_info": [check]},
         "checked_too": {"constraint_info": [check]},
         "high": {"cols": [column(1, "id", 515 | 32, 8), column(2, "v")]},
+        "drifted": {"cols": [column(1, "id", 515, 3)], "fk_info": [foreign_key("other", 1)]},
     }
     tidb.create_database("shop")
     for name, more in tables.items():
@@ -147,6 +148,8 @@ def test_exported_definitions_keep_their_meaning(made: Backup, tmp_path: Path) -
     assert "CONSTRAINT `enforced`" in child
     assert "unenforced" not in child
     assert "ALTER TABLE `shop`.`child` ADD CONSTRAINT `unenforced`" in done.stderr
+    assert "FOREIGN KEY" not in (tmp_path / "shop.drifted-schema.sql").read_text()
+    assert "foreign key 'other' is left out, because its columns" in done.stderr
     assert f"AUTO_INCREMENT={HIGH + 1}" in (tmp_path / "shop.high-schema.sql").read_text()
     assert "`positive` CHECK" in (tmp_path / "shop.checked-schema.sql").read_text()
     assert "`checked_too_chk_1` CHECK" in (tmp_path / "shop.checked_too-schema.sql").read_text()

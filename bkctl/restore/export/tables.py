@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
 
@@ -13,14 +13,16 @@ from msgspec.structs import replace
 from bkctl.errors import UsageError
 from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
 from bkctl.restore.export import pairs
+from bkctl.restore.export.foreign_keys import with_loadable_foreign_keys
 from bkctl.restore.export.names import stem
 from bkctl.restore.export.schemas import Schemas
 from bkctl.tidb.check_names import with_unique_check_names
-from bkctl.tidb.create_table import constraint_of, default_statements, quoted
+from bkctl.tidb.create_table import default_statements, quoted
 from bkctl.tidb.keys import TablePart, table_prefix
 from bkctl.tidb.model import PUBLIC, Name, Table
+from bkctl.tidb.renames import TableName
 from bkctl.tidb.schemas import DatabaseInfo, TableInfo
-from bkctl.tidb.support import UnsupportedTableError, describe_unset_options, read_supported_model
+from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.table_rows import data_columns
 
@@ -115,47 +117,46 @@ def chosen_tables(
     A table that bkctl cannot export is yielded with its `refusal`. Raises UsageError if the filter
     selects no table.
     """
-    count = 0
-    check_names: dict[int, set[str]] = {}
-    for info in schemas.tables:
-        if not info.database.is_system if wanted is None else info.matches(wanted):
-            count += 1
-            try:
-                model = read_supported_model(info, schemas.document_of)
-            except UnsupportedTableError as e:
-                empty = Table(info.id, Name(info.name))
-                yield info, ExportedTable(info.database.name, info.name, empty, (), refusal=str(e))
-                continue
-            if info.document.get("state") == PUBLIC:  # else it is being created or dropped
-                yield info, _exported(info, model, check_names.setdefault(info.database.id, set()))
-    if wanted is not None and not count:
+    selected = [
+        info
+        for info in schemas.tables
+        if (not info.database.is_system if wanted is None else info.matches(wanted))
+    ]
+    if wanted is not None and not selected:
         raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
+    supported: list[tuple[TableInfo, Table]] = []
+    for info in selected:
+        try:
+            model = read_supported_model(info, schemas.document_of)
+        except UnsupportedTableError as e:
+            empty = Table(info.id, Name(info.name))
+            yield info, ExportedTable(info.database.name, info.name, empty, (), refusal=str(e))
+            continue
+        if info.document.get("state") == PUBLIC:  # else it is being created or dropped
+            supported.append((info, model))
+    models = {(info.database.name.lower(), info.name.lower()): model for info, model in supported}
+    check_names: dict[int, set[str]] = {}
+    for info, model in supported:
+        yield info, _exported(info, model, models, check_names.setdefault(info.database.id, set()))
 
 
-def _exported(info: TableInfo, model: Table, check_names: set[str]) -> ExportedTable:
+def _exported(
+    info: TableInfo, model: Table, models: Mapping[TableName, Table], check_names: set[str]
+) -> ExportedTable:
     """Return a table as it is exported, and add its CHECK constraints to `check_names`."""
+    name = info.database.name, info.name
     ids = tuple(each.id for each in model.partitions) or (model.id,)
     if model.view is not None or model.sequence is not None:
         ids = ()
+    model, notes = with_loadable_foreign_keys(name, model, models)
     model, renamed = with_unique_check_names(model, info.name, check_names)
     check_names.update(each.name.folded for each in model.constraints)
-    notes = (*_describe_changes(info, model), *renamed, *describe_unset_options(info.document))
-    model = replace(model, fk_info=[each for each in model.foreign_keys if each.is_enforced])
-    return ExportedTable(info.database.name, info.name, model, ids, notes=notes)
-
-
-def _describe_changes(info: TableInfo, model: Table) -> Iterator[str]:
-    """Yield a note for each part of a definition that loading the export does not recreate."""
-    name = quoted(info.database.name, info.name)
-    for key in model.foreign_keys:
-        if not key.is_enforced:
-            parent = quoted(key.database.text or info.database.name, key.table.text)
-            yield (
-                f"foreign key {key.name.text!a} is left out, because TiDB never enforced it; to "
-                f"enforce it, run: ALTER TABLE {name} ADD {constraint_of(key, parent)}"
-            )
-    for statement in default_statements(model, name):
-        yield f"CREATE TABLE cannot express a column's default; after loading, run: {statement}"
+    notes += [*renamed, *describe_omissions(info.document)]
+    notes += [
+        f"CREATE TABLE cannot express a column's default; after loading, run: {statement}"
+        for statement in default_statements(model, quoted(*name))
+    ]
+    return ExportedTable(*name, model, ids, notes=tuple(notes))
 
 
 def pairs_as_table(

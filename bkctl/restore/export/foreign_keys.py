@@ -1,0 +1,50 @@
+"""Removes the foreign keys from an export that loading it must not create, or cannot create."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from bkctl.tidb.create_table import constraint_of, quoted
+from bkctl.tidb.model import UNSIGNED, ForeignKey, Name, Table
+from bkctl.tidb.renames import TableName
+
+
+def with_loadable_foreign_keys(
+    name: TableName, table: Table, exported: Mapping[TableName, Table]
+) -> tuple[Table, list[str]]:
+    """Return the table with the foreign keys to export, and a note for each of the others.
+
+    `exported` has all tables of the export by their lower-case names.
+    """
+    kept, notes = [], []
+    for key in table.foreign_keys:
+        database = key.database.text or name[0]
+        parent = exported.get((database.lower(), key.table.folded))
+        if not key.is_enforced:
+            why = "TiDB never enforced it; to enforce it"
+        elif parent is not None and not _has_matching_types(key, table, parent):
+            why = "its columns and the referenced columns have different types; after aligning them"
+        else:
+            kept.append(key)
+            continue
+        constraint = constraint_of(key, quoted(database, key.table.text))
+        notes.append(
+            f"foreign key {key.name.text!a} is left out, because {why}, run: "
+            f"ALTER TABLE {quoted(*name)} ADD {constraint}"
+        )
+    return replace(table, fk_info=kept), notes
+
+
+def _has_matching_types(key: ForeignKey, child: Table, parent: Table) -> bool:
+    """Return whether CREATE TABLE accepts the key; MODIFY COLUMN lets the types drift apart."""
+    return _types(child, key.cols) == _types(parent, key.ref_cols)
+
+
+def _types(table: Table, names: list[Name] | None) -> list[object]:
+    types = {
+        each.name.folded: (each.type.kind, each.has(UNSIGNED), each.type.collation)
+        for each in table.columns
+    }
+    return [types.get(each.folded) for each in names or ()]
