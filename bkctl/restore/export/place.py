@@ -60,10 +60,9 @@ def check_apart_from_backups(to: StorageSpec, backups: StorageSpec, storage: Sto
         first, *others = PurePosixPath(_path(to)).relative_to(_path(backups)).parts
     except ValueError:  # it is elsewhere, or the same place, where there is something
         return
-    is_backup = any(
-        storage.stat(name) for name in (META_NAME, f"{first}/{META_NAME}", f"{first}/{LOCK_NAME}")
-    )
-    if is_backup or not others:
+    is_backup = any(storage.stat(f"{first}/{name}") for name in (META_NAME, LOCK_NAME))
+    # If the URL is that of a single backup, its subdirectories are not listed as unfinished ones.
+    if is_backup or not (others or storage.stat(META_NAME)):
         raise UsageError(
             f"--to {to}: lies among the backups of --storage, and would be taken for one; give "
             "another --to"
