@@ -29,6 +29,7 @@ from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 _MAX_NAME = 64
 _IDS = 1 << 24
 _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1193, 3822
+_INVALID_QUERY = (1054, 1064, 1176)  # unknown column, syntax error, unknown index
 _NOT_SUPER = (1227, 8121)
 # Ways of creating tables that some versions of TiDB have to be asked for.
 _ALLOWED = (
@@ -190,10 +191,27 @@ class NewTables:
             if count != rows:
                 return f"has {count:,} rows, where the backup has {rows:,}"
             if not each.table.temp_table_type:  # TiDB cannot check these, and stores no rows.
-                self._sql.rows(f"ADMIN CHECK TABLE {name}")
+                self._check_table(name)
         except StatementRejectedError as e:
             return f"failed TiDB's check: {e}"
         return ""
+
+    def _check_table(self, name: str) -> None:
+        """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails.
+
+        TiDB's fast check builds queries that are invalid if a name contains a backquote or `*/`.
+        The ordinary check, which compares the table row by row, then decides.
+        """
+        try:
+            self._sql.rows(f"ADMIN CHECK TABLE {name}")
+        except StatementRejectedError as e:
+            if e.code not in _INVALID_QUERY:
+                raise
+            self._sql.rows("SET SESSION tidb_enable_fast_table_check = OFF")
+            try:
+                self._sql.rows(f"ADMIN CHECK TABLE {name}")
+            finally:
+                self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
 
     def finish(self, checked: Sequence[ChosenTable]) -> None:
         """Rename the `checked` tables, then add their foreign keys and create the views.

@@ -14,7 +14,6 @@ from bkctl.tidb.model import (
     NO_DEFAULT,
     NOT_NULL,
     ON_UPDATE_NOW,
-    PRIMARY,
     Column,
     Index,
     Table,
@@ -42,8 +41,11 @@ def differences(old: Table, new: Table) -> Iterator[str]:
         yield f"its primary key is {'not ' if old.is_clustered else ''}clustered"
     elif old.common_handle_version != new.common_handle_version:
         yield "its clustered index is of another version"
+    # Columns can lose their primary key flag in ALTER TABLE, so the keys themselves are compared.
+    if _names(old.primary_columns) != _names(new.primary_columns):
+        yield "its primary key has other columns"
     ours, theirs = _shown_columns(old), _shown_columns(new)
-    if [each.name.folded for each in ours] != [each.name.folded for each in theirs]:
+    if _names(ours) != _names(theirs):
         yield "it has other columns"
     else:
         for column, made in zip(ours, theirs, strict=True):
@@ -85,6 +87,10 @@ def _column_options(column: Column) -> tuple[object, ...]:
     return default, column.comment, column.type.flags & _TOLD_FLAGS
 
 
+def _names(columns: list[Column]) -> list[str]:
+    return [each.name.folded for each in columns]
+
+
 def _shown_columns(table: Table) -> list[Column]:
     return [each for each in table.columns if not each.hidden]
 
@@ -95,7 +101,7 @@ def _stored_as(column: Column) -> str:
     if column.generated_expr_string:
         words.append("virtual" if column.is_virtual else "stored")
     words.append("NOT NULL" if column.has(NOT_NULL) else "NULL")
-    return " ".join([*words, *(["PRIMARY KEY"] if column.has(PRIMARY) else [])])
+    return " ".join(words)
 
 
 def _traits(index: Index) -> tuple[object, ...]:

@@ -37,12 +37,15 @@ class LivingTidb:
         self.is_user_super = True
         self.enforces_foreign_keys = True
         self.ignores_restart = False
+        self.is_fast_check_broken = False
         self.check_names: list[str] = []
         self.highest_id: int | None = None
 
     def answer(self, statement: str) -> Rows:
         """What TiDB would give."""
         names = _NAMES.findall(statement)
+        if statement.endswith("tidb_enable_fast_table_check = OFF"):
+            self.is_fast_check_broken = False
         if statement.startswith("ADMIN"):
             self._check(names)
         if statement.startswith("SELECT variable_value"):
@@ -108,6 +111,8 @@ class LivingTidb:
             raise SqlProblem(8121, "privilege check for 'Super' fail")
         if any(self.tables[name]["temp_table_type"] for name in names):
             raise SqlProblem(8006, "`admin check table` is unsupported on temporary tables.")
+        if names and self.is_fast_check_broken:
+            raise SqlProblem(1064, "You have an error in your SQL syntax")
         if names and self.problem:
             raise SqlProblem(8134, self.problem)
 

@@ -59,14 +59,17 @@ def _sequence(random: Random, name: str) -> Definition:
     low = random.choice((-1000, -20, 1, 50))
     high = low + random.choice((10, 25, 5000))
     step = random.choice((1, 1, 3, 7, -1, -3))
+    start = random.randint(low, high)
     create = (
-        f"CREATE SEQUENCE {quote(name)} START WITH {random.randint(low, high)} MINVALUE {low} "
+        f"CREATE SEQUENCE {quote(name)} START WITH {start} MINVALUE {low} "
         f"MAXVALUE {high} INCREMENT BY {step} {random.choice(('NOCACHE', 'CACHE 2', 'CACHE 50'))} "
         f"{random.choice(('CYCLE', 'NOCYCLE'))} COMMENT {literal(random.choice(TEXTS))}"
     )
     changes = [f"DO NEXTVAL({quote(name)})"] * random.choice((0, 1, 5, 12))
     if random.random() < 0.2:
-        changes.append(f"ALTER SEQUENCE {quote(name)} RESTART WITH {random.randint(low, high)}")
+        # Before START, TiDB does not keep to the increment, so there is nothing to compare with.
+        restart = random.randrange(start, high + 1 if step > 0 else low - 1, step)
+        changes.append(f"ALTER SEQUENCE {quote(name)} RESTART WITH {restart}")
     return Definition(name, "sequence", create, tuple(changes))
 
 

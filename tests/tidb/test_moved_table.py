@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from bkctl.tidb.likeness import differences
 from bkctl.tidb.model import Table, read_model
 from bkctl.tidb.moved_table import indexes_to_rebuild, moved_parts
-from tests.tidb.made import index, partitioned, table_info
+from tests.tidb.made import column, index, partitioned, table_info
 
 
 def table(version: int, *, is_dropping: bool = False) -> Table:
@@ -14,6 +15,17 @@ def table(version: int, *, is_dropping: bool = False) -> Table:
     partition["dropping_definitions"] = partitioned([10])["definitions"] if is_dropping else None
     indexes = [index(1, "local"), index(2, "g", is_global=True) | {"global_index_version": version}]
     return read_model(table_info(7, "t", partition=partition, index_info=indexes), "t")
+
+
+def test_a_primary_key_is_compared_by_its_index_and_not_by_column_flags() -> None:
+    def keyed(flags: int, offset: int) -> Table:
+        key = index(1, "PRIMARY") | {"is_primary": True}
+        key["idx_cols"][0]["offset"] = offset
+        cols = [column(1, "id", 1), column(2, "v", flags)]
+        return read_model(table_info(7, "t", cols=cols, index_info=[key], pk_is_handle=False), "t")
+
+    assert list(differences(keyed(1, 1), keyed(3, 1))) == []
+    assert list(differences(keyed(1, 1), keyed(1, 0))) == ["its primary key has other columns"]
 
 
 @pytest.mark.parametrize(

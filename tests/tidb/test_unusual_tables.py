@@ -215,6 +215,16 @@ def test_a_foreign_key_that_was_never_enforced_does_not_become_so(
         assert [each.split("`")[5] for each in into.sent("FOREIGN KEY")] == added
 
 
+@pytest.mark.parametrize(("problem", "code"), [("", 0), ("an index entry is missing", 5)])
+def test_the_ordinary_check_decides_if_the_fast_check_cannot_run(
+    made: Backup, tmp_path: Path, problem: str, code: int
+) -> None:
+    with target(made, tmp_path) as into:
+        into.tidb.is_fast_check_broken, into.tidb.problem = True, problem
+        assert problem in into.restore("plain", code=code).stdout
+        assert len(into.sent("ADMIN CHECK TABLE")) == 2
+
+
 def test_a_descending_sequence_continues_or_is_left_out(made: Backup, tmp_path: Path) -> None:
     with target(made, tmp_path) as into:
         into.tidb.ignores_restart = True
