@@ -79,7 +79,7 @@ def test_stores_and_backups_are_only_read(shop: Shop, chain: Path, tmp_path: Pat
     assert sorted(os.listdir(store)) == sorted(os.listdir(shop.path))
     assert sorted(os.listdir(repository)) == sorted(os.listdir(chain))
     export(repository / "exports" / "monday", "--storage", repository, *FEW)
-    export(repository / "full" / "rows", "--storage", repository / "full", *FEW)
+    export(repository / "full" / "rows", "--storage", repository / "full")
     listed = bkctl("list", "--storage", repository / "full", "--json").document["backups"]
     assert [each["name"] for each in listed] == ["full"]
 
