@@ -87,7 +87,8 @@ Example:
 \b
 Exit codes: 0 restored, or planned; 1 failed; 2 no such backup, bad option or
 a --to that is not empty or was changed; 5 the backup is damaged, or --verify finds
-other data; 129/130/143 interrupted.
+other data; 8 --tidb left out tables that it cannot restore;
+129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 

@@ -78,7 +78,7 @@ class ChainTables:
         if self._notes is not None:
             yield from tables_in(self._notes.schemas, self._newest.where)
         size = 0
-        for table in self._schemas.all_tables():
+        for table in self._schemas.all_tables(keep_unreadable=True):
             size += len(table.stored)
             if size > _MAX_BYTES:
                 self.is_cut = True

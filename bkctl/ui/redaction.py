@@ -38,6 +38,7 @@ _USER_DATA = (
     r"(--filter ).+?(?=: no table fits)",
     r"(\btables that fit |\bnot here as a whole: )[^;]+",
     r"(\btable )\S+\.\S+(?=: )",
+    r"(\brun: ALTER TABLE ).+",
     r"()`(?:[^`]|``)+`",
 )
 

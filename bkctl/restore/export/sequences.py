@@ -57,7 +57,7 @@ def _positioning(table: Table, name: str) -> Iterator[str]:
         yield from use_up(origin)
         yield f"DO NEXTVAL({name})"
         origin = first
-    elif is_before_start:
+    elif last == origin - sign:
         return  # No value has been allocated.
     following = origin + ((last - origin) // step + 1) * step
     if sign * (following - end) > 0:
