@@ -13,6 +13,7 @@ _LABELS = {
     Kind.PLACEMENT_POLICY: "placement policy",
     Kind.TIFLASH_REPLICA: "TiFlash replica",
     Kind.TABLE_ATTRIBUTES: "attributes",
+    Kind.AUTO_INCREMENT: "next AUTO_INCREMENT value",
 }
 _NOT_IN_BACKUPS = (
     "Backups do not contain PD's configuration, rules created with pd-ctl, or policies set with "

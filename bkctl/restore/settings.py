@@ -4,6 +4,7 @@
     placement policies   rules created through PD's API; SQL if the cluster cannot accept them yet
     TiFlash replicas     SQL
     table attributes     SQL
+    AUTO_INCREMENT       SQL, for a counter that a newly started TiDB would not find
     TTL                  left on, with a warning, or turned off before TiDB starts
 
 All of this applies only to a restore that includes TiDB's meta keys.
@@ -51,6 +52,7 @@ class Kind(str, Enum):
     PLACEMENT_POLICY = "placement_policy"
     TIFLASH_REPLICA = "tiflash_replica"
     TABLE_ATTRIBUTES = "table_attributes"
+    AUTO_INCREMENT = "auto_increment"
     TTL = "ttl"
 
 
@@ -132,6 +134,7 @@ class SettingsRestore:
         for kind, listed in (
             (Kind.TIFLASH_REPLICA, found.tiflash_replicas),
             (Kind.TABLE_ATTRIBUTES, found.attributes),
+            (Kind.AUTO_INCREMENT, found.auto_increments),
         ):
             settings += [Setting(kind, each.name, Status.MANUAL, sql=each.sql) for each in listed]
         settings += [

@@ -3,6 +3,10 @@
 Resource groups, placement policies, TiFlash replicas and table attributes take effect through PD,
 which no backup contains. TTL tables need attention for the opposite reason: their jobs start as
 soon as TiDB does.
+
+One ID counter is also out of place. After a table with AUTO_ID_CACHE=1 is renamed into another
+database, a running TiDB keeps counting under the old database. A newly started TiDB looks under the
+new one, and would allocate IDs that are already in use.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ class ClusterSettings(Struct, frozen=True):
     policy_uses: dict[int, list[PolicyUse]] = field(default_factory=dict)
     tiflash_replicas: list[Statements] = field(default_factory=list)
     attributes: list[Statements] = field(default_factory=list)
+    auto_increments: list[Statements] = field(default_factory=list)
     ttl_tables: list[TtlTable] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     unreadable_tables: list[str] = field(default_factory=list)
@@ -95,6 +100,7 @@ class _TableSettings(Struct, frozen=True):
     partition: _Partitioning | None = None
     tiflash_replica: _TiFlashReplica | None = None
     ttl_info: _Ttl | None = None
+    auto_id_cache: int = 0
 
 
 def read_cluster_settings(records: Records) -> ClusterSettings:
@@ -108,8 +114,10 @@ def read_cluster_settings(records: Records) -> ClusterSettings:
         for policy in _read_hash(records, b"Policies", PlacementPolicy, "policy", problems):
             settings.policies[policy.id] = policy
         attributes = read_attributes(records, problems.append)
-        for table in SchemaReader(records).all_tables():
-            _add_table(settings, table, attributes)
+        schemas = SchemaReader(records)
+        counters = _read_auto_increment_counters(schemas)
+        for table in schemas.all_tables():
+            _add_table(settings, table, attributes, counters.get(table.id, {}))
     except CorruptionError as e:
         settings.unreadable_tables.append(f"cannot read all of TiDB's schemas: {e}")
     return settings
@@ -163,8 +171,23 @@ def _unknown_options(document: Mapping[str, object], known: Struct) -> Iterator[
             yield from _unknown_options(value, getattr(known, name))
 
 
+def _read_auto_increment_counters(schemas: SchemaReader) -> dict[int, dict[int, int]]:
+    """Return the unsigned counters of AUTO_ID_CACHE=1 tables, by table ID and database ID."""
+    counters: dict[int, dict[int, int]] = {}
+    for database in schemas.databases:
+        key = b"DB:%d" % database.id
+        for raw_key, value in schemas.records(*hash_range(key, b"IID:", b"IID;")):
+            table_id = field_of(raw_key, key).removeprefix(b"IID:")
+            if table_id.isdigit() and value.removeprefix(b"-").isdigit():
+                counters.setdefault(int(table_id), {})[database.id] = int(value) % (1 << 64)
+    return counters
+
+
 def _add_table(
-    settings: ClusterSettings, table: TableInfo, attributes: Mapping[int, Attributes]
+    settings: ClusterSettings,
+    table: TableInfo,
+    attributes: Mapping[int, Attributes],
+    counters: Mapping[int, int],
 ) -> None:
     try:
         own = msgspec.json.decode(table.stored, type=_TableSettings)
@@ -193,6 +216,12 @@ def _add_table(
             text = text_of(attributes[physical_id].text)
             statement = f"{alter}{clauses.get(physical_id, '')} ATTRIBUTES={text};"
             settings.attributes.append(Statements(names[physical_id], (statement,)))
+    # TiDB 8.5 records the old database in `old_schema_id` but does not read that field. For a
+    # version that does, the statement is harmless.
+    last_id = max(counters.values(), default=0)
+    if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
+        statement = f"{alter} AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)};"
+        settings.auto_increments.append(Statements(table.full_name, (statement,)))
     if own.ttl_info is not None and own.ttl_info.enable:
         meta_key, _ = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)
         settings.ttl_tables.append(TtlTable(table.full_name, meta_key, f"{alter} TTL_ENABLE='ON';"))

@@ -26,6 +26,7 @@ TABLE_SQL = [
     "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
     "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 2 LOCATION LABELS 'zone';",
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
+    "ALTER TABLE `test`.`moved` AUTO_INCREMENT=4001;",
 ]
 
 
@@ -60,6 +61,12 @@ def chain(tmp_path_factory: pytest.TempPathFactory) -> Archive:
         ttl = {"column": name_of("v"), "interval_expr": "1", "interval_time_unit": 5}
         tidb.create_table("test", "expiring", ttl_info=ttl | {"enable": True})
         tidb.create_table("test", "paused", ttl_info=ttl | {"enable": False})
+        moved = tidb.create_table("test", "moved", auto_id_cache=1)
+        stayed = tidb.create_table("test", "stayed", auto_id_cache=1)
+        tidb.create_database("old")
+        tidb.write_table("test", moved | {"old_schema_id": tidb.now.databases["old"]["id"]})
+        tidb.count("old", "IID", moved["id"], 4000)
+        tidb.count("test", "IID", stayed["id"], 4000)
         tidb.insert(201, 1, b"row")
         middle = tidb.mark()
         limit = {"exec_elapsed_time_ms": 9, "action": 3, "watch_type": 2, "watch_duration_ms": 60}
@@ -88,6 +95,7 @@ def test_resource_groups_and_placement_rules_are_restored(chain: Archive, tmp_pa
         "placement_policy ssd": "restored",
         "tiflash_replica test.fl`ash": "manual",
         "table_attributes test.placed/P0": "manual",
+        "auto_increment test.moved": "manual",
         "ttl test.expiring": "enabled",
     }
     assert [sql for each in done.document["settings"]["items"] for sql in each["sql"]] == TABLE_SQL
