@@ -200,6 +200,7 @@ def restore(
         ("--as-new", cluster.as_new),
         ("--tidb", tidb.tidb),
         ("--verify", cluster.verify),
+        ("--disable-ttl", cluster.disable_ttl),
     ):
         if is_given:
             raise UsageError(f"{option_name} is for a living cluster; give --pd, or leave it out")
