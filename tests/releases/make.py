@@ -139,8 +139,11 @@ class Release:
 
     def known(self, option: str) -> tuple[str, ...]:
         """An option of `backup`, if the release has it."""
-        told = subprocess.run([self._program, "backup", "--help"], capture_output=True, check=True)
-        return (option,) if option.encode() in told.stdout else ()
+        runs = (
+            subprocess.run([self._program, "backup", flag], capture_output=True, check=False)
+            for flag in ("--help", "--help-all")
+        )
+        return (option,) if any(option.encode() in run.stdout for run in runs) else ()
 
     def backup(self, repository: str, name: str, end: str, *more: str) -> list[str]:
         """How a backup is asked for."""
@@ -189,7 +192,8 @@ def make_repositories(release: Release, folder: Path) -> None:
     release.cut(signal.SIGTERM, "stopped", *stopped)
     encrypted = release.unfinished("killed-encrypted", "third", *CIPHER)
     release.cut(signal.SIGKILL, "killed-encrypted", *encrypted)
-    assert release.run(*release.unfinished("locked", "last", "--incremental")) == 4
+    unresolved = release.known("--no-resolve-locks")
+    assert release.run(*release.unfinished("locked", "last", "--incremental", *unresolved)) == 4
     merge = ("merge", "second", "--storage", "unfinished", "--name", "killed-merge")
     release.cut(signal.SIGKILL, "killed-merge", *merge)
 

@@ -128,7 +128,10 @@ def main() -> None:
     """Write down what the program that is here promises."""
     release = sys.argv[1]
     with tempfile.TemporaryDirectory() as folder:
-        found = {"options": options(), "documents": documents(release, Path(folder))}
+        found = {
+            "options": options(),
+            "documents": documents(release, Path(folder), "--no-resolve-locks"),
+        }
     lines = [
         f'"{part}": {{\n'
         + ",\n".join(f'"{name}": {json.dumps(promises[name])}' for name in promises)

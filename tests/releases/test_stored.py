@@ -124,7 +124,7 @@ def test_keys_that_the_map_did_not_have_are_missed_and_taken_in_full(
     check_gap(stored, shutil.copytree(stored.folder / "gaps", tmp_path / "gaps"), "second")
 
 
-@pytest.mark.parametrize("stored", ["22f579b", "a50a00a"], indirect=True)
+@pytest.mark.parametrize("stored", ["22f579b", "a50a00a", "3d9e572"], indirect=True)
 def test_keys_that_were_led_elsewhere_are_missed_and_taken_in_full(
     stored: Stored, tmp_path: Path
 ) -> None:
