@@ -27,8 +27,8 @@ from bkctl.backup.completeness import (
 from bkctl.backup.execute import run_plan
 from bkctl.backup.executor import Executor
 from bkctl.backup.follow import (
+    BackupIdentity,
     Base,
-    Subject,
     check_gc_safe_point,
     find_base,
     find_base_of_window,
@@ -242,17 +242,21 @@ def _follow(
     )
 
 
-def subject_of(request: BackupRequest, scope: Scope, cluster_id: int, store_id: int) -> Subject:
+def subject_of(
+    request: BackupRequest, scope: Scope, cluster_id: int, store_id: int
+) -> BackupIdentity:
     """Of which data the backup is; `store_id` is 0 for more than one store's."""
     cf = scope.family if scope.is_raw else ""
     key_check = request.cipher.check_value if request.cipher else ""
-    return Subject(store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check)
+    return BackupIdentity(
+        store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check
+    )
 
 
 def find_start(
     request: BackupRequest,
     scope: Scope,
-    subject: Subject,
+    subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Base:
@@ -268,7 +272,7 @@ def find_start(
 def _base_of_window(
     request: BackupRequest,
     start_ts: int,
-    subject: Subject,
+    subject: BackupIdentity,
     storage: Storage,
     notify: Callable[[str], None],
 ) -> Base:

@@ -13,7 +13,7 @@ from bkctl.store.memory import MemoryFile
 _CHUNK = 1 << 20
 
 
-class DecryptedFile:
+class DecryptedBackupFile:
     """A context manager: the plain file, in memory, is at `path` within the block."""
 
     def __init__(self, staged: FinishedSst, staging_cipher: Cipher) -> None:
@@ -23,7 +23,7 @@ class DecryptedFile:
         self.path = staged.path.with_name(f"{staged.path.name}.plain")
         self.sha256 = self._digest.digest()
 
-    def __enter__(self) -> DecryptedFile:
+    def __enter__(self) -> DecryptedBackupFile:
         self.path.unlink(missing_ok=True)
         self.path.symlink_to(self._memory.path)
         return self

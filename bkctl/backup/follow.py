@@ -25,7 +25,7 @@ from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.ident import API_NAMES, API_V1, has_plain_keys
 
 
-class Subject(Struct, frozen=True):
+class BackupIdentity(Struct, frozen=True):
     """What is backed up: a store of a cluster (0 where unknown), limited to raw user keys.
 
     `mode` is txn or raw, `cf` the column family of raw pairs. `api_version` and `key_check`, which
@@ -78,7 +78,7 @@ class Base(Struct, frozen=True):
 
 def find_base(
     storage: Storage,
-    subject: Subject,
+    subject: BackupIdentity,
     end_ts: int,
     full_every: int | None = None,
     nothing: bytes | None = None,
@@ -130,7 +130,7 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
 def _build_on(
     storage: Storage,
     catalog: Catalog,
-    subject: Subject,
+    subject: BackupIdentity,
     fit: list[BackupSummary],
     end_ts: int,
     full_every: int | None,
@@ -167,7 +167,7 @@ def _build_on(
     return _with_reached(storage, Base(0, "", f"a full backup, as {why}"), fit)
 
 
-def with_reached(storage: Storage, subject: Subject, base: Base) -> Base:
+def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
     """The base, with what earlier backups of the same data tell of how late the cluster is."""
     same = [
         backup
@@ -211,7 +211,7 @@ def _base_of(
     )
 
 
-def _usable(coverage: ChainCoverage, subject: Subject, end_ts: int) -> KeySet:
+def _usable(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
     """The keys of a chain that a backup can go on from."""
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
@@ -220,7 +220,7 @@ def _usable(coverage: ChainCoverage, subject: Subject, end_ts: int) -> KeySet:
 
 
 def find_base_of_window(
-    storage: Storage, subject: Subject, start_ts: int, *, by_clock: bool
+    storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool
 ) -> Base:
     """What a backup builds on that is to begin at `start_ts`: the complete one that ends there.
 
@@ -251,7 +251,7 @@ def find_base_of_window(
 
 
 def find_unfinished(
-    storage: Storage, subject: Subject, start_ts: int, name: str | None = None
+    storage: Storage, subject: BackupIdentity, start_ts: int, name: str | None = None
 ) -> BackupSummary | None:
     """The backup of this data from `start_ts` on that was begun last and not finished.
 
@@ -304,19 +304,19 @@ def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
         )
 
 
-def _is_apart(backup: BackupSummary, subject: Subject) -> bool:
+def _is_apart(backup: BackupSummary, subject: BackupIdentity) -> bool:
     """Whether a backup is of another kind than any in this chain, and says nothing about it."""
     facts = backup.facts
     return bool(facts.tables) or facts.key_check != subject.key_check
 
 
-def _apart(catalog: Catalog, subject: Subject) -> str:
+def _apart(catalog: Catalog, subject: BackupIdentity) -> str:
     """What is different about the backups that there are, for people."""
     keys = {backup.facts.key_check for backup in catalog.backups if backup.is_whole}
     return " with this encryption" if keys - {subject.key_check} else ""
 
 
-def _is_of_other_store(backup: BackupSummary, subject: Subject) -> bool:
+def _is_of_other_store(backup: BackupSummary, subject: BackupIdentity) -> bool:
     """Whether it is surely of another single store of the same cluster."""
     facts = backup.facts
     return (
@@ -326,7 +326,7 @@ def _is_of_other_store(backup: BackupSummary, subject: Subject) -> bool:
     )
 
 
-def _difference(backup: BackupSummary, subject: Subject) -> str | None:
+def _difference(backup: BackupSummary, subject: BackupIdentity) -> str | None:
     """What makes a backup no base for this data; None if nothing does."""
     facts = backup.facts
     if facts.mode != subject.mode:
@@ -350,7 +350,9 @@ def _difference(backup: BackupSummary, subject: Subject) -> str | None:
     return None
 
 
-def _no_base(storage: Storage, complete: list[BackupSummary], subject: Subject) -> UsageError:
+def _no_base(
+    storage: Storage, complete: list[BackupSummary], subject: BackupIdentity
+) -> UsageError:
     newest = max(complete, key=lambda backup: (backup.facts.end_ts or 0, backup.name))
     what = _difference(newest, subject)
     return UsageError(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bkctl.backup.follow import Base
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.backup.task import View
+    from bkctl.backup.task import StoreSnapshotRef
     from bkctl.cluster.regions import ClusterRegions
     from bkctl.cluster.stores import Stores
     from bkctl.process.events import Listener
@@ -88,7 +88,7 @@ class StoreReads(Struct, frozen=True):
     `blobs` are the files of values beside those.
     """
 
-    view: View
+    view: StoreSnapshotRef
     files: list[LiveFile]
     blobs: tuple[BlobFileMeta, ...] = ()
 

@@ -22,7 +22,7 @@ from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.snapshot import Snapshot
+from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.sst.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.ident import API_V1
@@ -94,7 +94,9 @@ def peek_schemas(
             message = f"TiDB's schemas cannot be read: {failure.message}"
             raise KeyIsLockedError(message) if failure.kind == LOCKED else BkctlError(message)
         with open_storage(spec) as storage:
-            yield SchemaReader(Snapshot(BackupDir(storage, _NAME), result.files, cipher).pairs)
+            yield SchemaReader(
+                BackupSnapshot(BackupDir(storage, _NAME), result.files, cipher).pairs
+            )
 
 
 def _cipher(stores: Stores) -> Cipher | None:

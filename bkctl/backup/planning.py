@@ -13,7 +13,7 @@ from bkctl.backup.failure import RangeFailure
 from bkctl.backup.job import Job, ReadPlan, StoreReads
 from bkctl.backup.replica_statuses import chosen_notes, find_troubles, replica_notes
 from bkctl.backup.spans import by_view
-from bkctl.backup.task import View
+from bkctl.backup.task import StoreSnapshotRef
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.regions.check import Mismatch, find_mismatches
@@ -186,9 +186,9 @@ def reads_of(
     return _joined(plan, parts), tuple(reads)
 
 
-def view_of(source: OpenStore, store_id: int) -> View:
+def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
     """What workers open of a store to read all of it."""
-    return View(source.db_dir, source.path, store_id, source.db_dir, source.place)
+    return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
 
 def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:

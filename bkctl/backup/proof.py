@@ -151,9 +151,9 @@ def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
     """The records of a file, some at a time."""
     # They bring numpy, which is not wanted where there is no base.
     from bkctl.store.stretches import records
-    from bkctl.store.tables import Table
+    from bkctl.store.tables import SstTable
 
-    table = Table(source.open_live(file), file)
+    table = SstTable(source.open_live(file), file)
     try:
         first = 0
         while first < len(table):

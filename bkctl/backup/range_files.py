@@ -20,7 +20,7 @@ from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask
 from bkctl.backup.writer import BackupWriter
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.entries import EntryBatch, Segment
+from bkctl.mvcc.entries import EntryBatch, EntrySegment
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.long_values import LongValues
 from bkctl.mvcc.table_cuts import by_part
@@ -94,7 +94,7 @@ class RangeFiles:
                 self._write(entries, values)
                 del values  # or they are kept while the next are read
 
-    def _write(self, entries: Segment, long_values: ByteStrings) -> None:
+    def _write(self, entries: EntrySegment, long_values: ByteStrings) -> None:
         self._writer.write(entries, long_values)
         self._last_key = entries.keys[len(entries) - 1]
 

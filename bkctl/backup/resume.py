@@ -49,7 +49,7 @@ MERGED_SHA256 = "merged_sha256"
 _BASE = "base"
 
 
-class _Begun(Struct, frozen=True):
+class _RecordedSettings(Struct, frozen=True):
     lineages: tuple[StoreLineage, ...] = ()
 
 
@@ -76,7 +76,7 @@ def claim_info(
 def was_any_put_back(claim: bytes | None, stores: Stores) -> bool:
     """Whether a store was surely put back to an older copy of itself since a backup was begun."""
     try:
-        begun = decode(claim or b"{}", _Begun)
+        begun = decode(claim or b"{}", _RecordedSettings)
     except ValueError:
         return False  # it is none of bkctl's, which is told elsewhere
     then = {each.store_id: each.lineage for each in begun.lineages}

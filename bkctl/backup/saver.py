@@ -63,7 +63,7 @@ class _Kept(Struct, frozen=True):
     path: Path
 
 
-class Unfinished(Protocol):
+class UnfinishedFile(Protocol):
     """A file that is being written; see SstWriter."""
 
     @property
@@ -103,7 +103,9 @@ class Saver:
         """What makers of files tell of the bytes they write."""
         return None if self._bucket is None else self._bucket.take
 
-    def save(self, sst: Unfinished, describe: Callable[[FinishedSst], BackupFile]) -> PendingFile:
+    def save(
+        self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
+    ) -> PendingFile:
         """Complete and save a file, which is the saver's from here on.
 
         A small one waits for `finish_ranges`; errors of completing it are raised here. The result
@@ -120,7 +122,9 @@ class Saver:
         pending.add_done_callback(lambda _: self._in_flight.release())
         return pending
 
-    def _keep(self, sst: Unfinished, describe: Callable[[FinishedSst], BackupFile]) -> PendingFile:
+    def _keep(
+        self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
+    ) -> PendingFile:
         begun = time.monotonic()
         try:
             finished = sst.finish(sync=False)
@@ -133,7 +137,7 @@ class Saver:
         self._kept.append(kept)
         return kept.pending
 
-    def _save(self, sst: Unfinished, describe: Callable[[FinishedSst], BackupFile]) -> Saved:
+    def _save(self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]) -> Saved:
         begun = time.monotonic()
         try:
             # A storage that keeps the file syncs it; one that sends it away needs no such wait.
@@ -152,9 +156,9 @@ class Saver:
         self, file: BackupFile, staged: FinishedSst, staging_cipher: Cipher
     ) -> BackupFile:
         """Save what a file holds that is encrypted with `staging_cipher`; describe that."""
-        from bkctl.backup.decrypted_file import DecryptedFile
+        from bkctl.backup.decrypted_file import DecryptedBackupFile
 
-        with DecryptedFile(staged, staging_cipher) as plain:
+        with DecryptedBackupFile(staged, staging_cipher) as plain:
             self._storage.save_files(self._folder, {file.name: plain.path})
             staged.path.unlink()
             return structs.replace(file, sha256=plain.sha256, cipher_iv=b"")

@@ -19,7 +19,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, file_message
-from bkctl.repository.archive.snapshot import Snapshot
+from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.repository.archive.tables import (
     FILES,
     MAX_INLINE_BYTES,
@@ -122,7 +122,7 @@ def describe_tables(
     More than `limit` bytes of a kind go into objects beside backupmeta. If it fails, or there is
     nothing to tell of, none are left. `notify` receives the steps that `br restore` leaves undone.
     """
-    snapshot = Snapshot(backup_dir, meta.files, cipher)
+    snapshot = BackupSnapshot(backup_dir, meta.files, cipher)
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         try:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
-class View(Struct, frozen=True):
+class StoreSnapshotRef(Struct, frozen=True):
     """A store's pinned view: `db_dir` is to be opened, `source` is the store's for messages.
 
     Locks are decided by the view `deciding_dir`, which leaves no file out. `place` is where all
@@ -89,7 +89,7 @@ class BackupTask(Struct, frozen=True):
     leave one.
     """
 
-    views: tuple[View, ...]
+    views: tuple[StoreSnapshotRef, ...]
     start_ts: int
     end_ts: int
     is_raw: bool

@@ -15,7 +15,7 @@ from bkctl.backup.task import BackupTask
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.content import ContentHash
-from bkctl.mvcc.entries import Segment, account_long
+from bkctl.mvcc.entries import EntrySegment, account_long
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.raw import account_raw
 from bkctl.regions.plan import BackupRange
@@ -139,7 +139,7 @@ class BackupWriter:
         """Whether the files have reached the size at which the next batch goes into new ones."""
         return self.room <= 0
 
-    def fitting(self, entries: Segment, long_values: ByteStrings) -> int:
+    def fitting(self, entries: EntrySegment, long_values: ByteStrings) -> int:
         """How many entries go into these files, up to the one that fills them.
 
         Those without values in `default` are all small, and kept together.
@@ -154,7 +154,7 @@ class BackupWriter:
         sizes[entries.is_long] += long_values.lengths
         return int(np.count_nonzero(np.cumsum(sizes) - sizes < room))
 
-    def write(self, entries: Segment, long_values: ByteStrings) -> None:
+    def write(self, entries: EntrySegment, long_values: ByteStrings) -> None:
         """Append entries, with their values that live in `default`."""
         self._write.write(entries.keys, entries.values)
         entries.account(self._write.accounting)

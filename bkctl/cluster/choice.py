@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 
 
-class Replica(Struct, frozen=True):
+class ReplicaCandidate(Struct, frozen=True):
     """A region's replica on the store with this number, of those available."""
 
     number: int
@@ -47,7 +47,7 @@ class Choice(Struct, frozen=True):
 
     region_id: int
     config: ReplicaStatus
-    best: Replica | None
+    best: ReplicaCandidate | None
     decided: tuple[int, ...]
     lacking: str
     unfit: str
@@ -83,10 +83,12 @@ def choose(
     order.
     """
     numbers = {store_id: number for number, store_id in enumerate(store_ids)}
-    regions: dict[int, list[Replica]] = {}
+    regions: dict[int, list[ReplicaCandidate]] = {}
     for number, survey in enumerate(surveys):
         for replica_status in survey:
-            regions.setdefault(replica_status.region_id, []).append(Replica(number, replica_status))
+            regions.setdefault(replica_status.region_id, []).append(
+                ReplicaCandidate(number, replica_status)
+            )
     found: dict[int, Choice] = {}
     for region_id, replicas in regions.items():
         known = [each for each in replicas if each.replica_status.state != "absent"]
@@ -104,7 +106,9 @@ def choose(
     return found
 
 
-def _add_doubts(found: dict[int, Choice], regions: Mapping[int, Sequence[Replica]]) -> None:
+def _add_doubts(
+    found: dict[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
+) -> None:
     """Declare those unfit that may have been merged into others, and what may be in those."""
     is_more = True
     while is_more:
@@ -116,7 +120,7 @@ def _add_doubts(found: dict[int, Choice], regions: Mapping[int, Sequence[Replica
                 is_more = True
 
 
-def _newness(replica: Replica) -> tuple[int, int, bool, bool]:
+def _newness(replica: ReplicaCandidate) -> tuple[int, int, bool, bool]:
     replica_status = replica.replica_status
     # Of one epoch, a record that says that it is over is the later one.
     return (
@@ -128,7 +132,7 @@ def _newness(replica: Replica) -> tuple[int, int, bool, bool]:
 
 
 def _doubt(
-    choice: Choice, choices: Mapping[int, Choice], regions: Mapping[int, Sequence[Replica]]
+    choice: Choice, choices: Mapping[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> str:
     """Why a region that is to be merged may be merged already; empty if it is known not to be."""
     best = choice.best
@@ -156,7 +160,10 @@ def _doubt(
 
 
 def _choose(
-    region_id: int, config: ReplicaStatus, replicas: Sequence[Replica], numbers: Mapping[int, int]
+    region_id: int,
+    config: ReplicaStatus,
+    replicas: Sequence[ReplicaCandidate],
+    numbers: Mapping[int, int],
 ) -> Choice:
     by_number = {replica.number: replica for replica in replicas}
     voters = dict.fromkeys((*config.voters, *config.outgoing))
@@ -196,7 +203,7 @@ def _counts(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int)
     return replica_status.conf_ver < config.conf_ver
 
 
-def _without_voters(choice: Choice, replicas: Sequence[Replica]) -> Choice:
+def _without_voters(choice: Choice, replicas: Sequence[ReplicaCandidate]) -> Choice:
     """The choice of the best replica there is, of which nothing is decided by its log."""
     there = [
         each
@@ -213,7 +220,7 @@ def _lacking(
     config: ReplicaStatus,
     at_hand: Sequence[int],
     numbers: Mapping[int, int],
-    by_number: Mapping[int, Replica],
+    by_number: Mapping[int, ReplicaCandidate],
 ) -> str:
     """Say which voters are missing for a majority; empty if there is one."""
     for voters in (config.voters, config.outgoing):
@@ -232,7 +239,7 @@ def _lacking(
     return "" if config.voters else "its record names no voters"
 
 
-def _no_log(replicas: Sequence[Replica]) -> str:
+def _no_log(replicas: Sequence[ReplicaCandidate]) -> str:
     troubled = next((each for each in replicas if each.replica_status.trouble), None)
     if troubled is not None:
         return troubled.replica_status.trouble

@@ -53,7 +53,7 @@ class BrokenLogError(Exception):
         self.offset, self.is_cut = offset, is_cut
 
 
-class Record(Struct, frozen=True):
+class LogRecord(Struct, frozen=True):
     """What a log holds: a whole record if `kind` is FULL, else a mark.
 
     All records up to `end` are whole.
@@ -82,7 +82,7 @@ def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[byt
             return
 
 
-def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Record]:
+def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[LogRecord]:
     """Yield what a log holds, every part of a record checked against its checksum.
 
     All `blocks` but the last have BLOCK_SIZE bytes. `number` is that of a write-ahead log. Raises
@@ -92,13 +92,13 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Rec
     begin = end = 0
     for kind, payload, end in _parts(blocks, number):
         if kind > LAST:
-            yield Record(kind, payload, begin if parts else end)
+            yield LogRecord(kind, payload, begin if parts else end)
         elif (kind in (FULL, FIRST)) == bool(parts):
             raise BrokenLogError(end - len(payload), f"a record of type {kind} is out of place")
         else:
             parts.append(payload)
             if kind in (FULL, LAST):
-                yield Record(FULL, b"".join(parts), end)
+                yield LogRecord(FULL, b"".join(parts), end)
                 parts = []
         begin = begin if parts else end
     if parts:

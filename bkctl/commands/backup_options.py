@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.amounts import duration
-from bkctl.commands.cluster_options import Tls
+from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.executors import DaskChoice, Executors
 from bkctl.commands.file_options import GroupReadable, SstFiles
 from bkctl.commands.gc_options import GarbageCollection
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.hook_options import Hooks
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import (
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from bkctl.store.source import SourceOptions
 
 
-class Following(Group, frozen=True):
+class Following(OptionGroup, frozen=True):
     """Incremental backups"""
 
     incremental: Annotated[
@@ -57,7 +57,7 @@ class Following(Group, frozen=True):
     read_all: ReadAll = False
 
 
-class Locks(Group, frozen=True):
+class Locks(OptionGroup, frozen=True):
     """Locks of transactions"""
 
     resolve_locks: Annotated[
@@ -77,7 +77,7 @@ class Locks(Group, frozen=True):
     ] = None
 
 
-class Naming(Group, frozen=True):
+class Naming(OptionGroup, frozen=True):
     """The backup"""
 
     name: Annotated[
@@ -94,7 +94,7 @@ class Naming(Group, frozen=True):
     ] = False
 
 
-class Parts(Group, frozen=True):
+class Parts(OptionGroup, frozen=True):
     """Parts on several machines"""
 
     part: Annotated[
@@ -157,7 +157,7 @@ BatchSize = Annotated[
 ]
 
 
-class BackupOptions(Group, frozen=True):
+class BackupOptions(OptionGroup, frozen=True):
     """Options"""
 
     db: Dbs = None
@@ -173,7 +173,7 @@ class BackupOptions(Group, frozen=True):
     allow_gaps: AllowGaps = False
     skip_damaged: SkipDamaged = False
     pd: Pd = None
-    tls: Tls = Tls()
+    tls: TlsOptions = TlsOptions()
     collection: GarbageCollection = GarbageCollection()
     locks: Locks = Locks()
     access: SourceAccess = SourceAccess()

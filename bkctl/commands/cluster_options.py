@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Annotated
 
 from bkctl import security
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 
 
-class Tls(Group, frozen=True):
+class TlsOptions(OptionGroup, frozen=True):
     """TLS to the cluster"""
 
     ca: Annotated[

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.ui.output import Page, Rows, print_json_lists
+from bkctl.ui.output import OutputRows, Page, print_json_lists
 from bkctl.ui.tables import ClusterRow, print_cluster
 
 if TYPE_CHECKING:
@@ -70,13 +70,13 @@ def show_cluster(shown: Shown, *, is_raw: bool, as_json: bool) -> None:
         print_cluster(Page.of_stdout(), shown.rows, shown.skipped, gaps, is_raw=is_raw)
 
 
-def _lists(shown: Shown) -> Iterator[tuple[str, Rows]]:
-    yield "regions", Rows(_COLUMNS, map(_entry, shown.rows))
+def _lists(shown: Shown) -> Iterator[tuple[str, OutputRows]]:
+    yield "regions", OutputRows(_COLUMNS, map(_entry, shown.rows))
     refused = ((row.region.id, *row.refusal) for row in shown.rows if row.refusal is not None)
-    yield "refused", Rows(_REFUSED, refused)
-    yield "skipped", Rows(_SKIPPED, map(_skipped_entry, shown.skipped))
+    yield "refused", OutputRows(_REFUSED, refused)
+    yield "skipped", OutputRows(_SKIPPED, map(_skipped_entry, shown.skipped))
     gaps = ((_hex(gap.start_key), _hex(gap.end_key)) for gap in shown.gaps)
-    yield "gaps", Rows(("start_key", "end_key"), gaps)
+    yield "gaps", OutputRows(("start_key", "end_key"), gaps)
 
 
 def _entry(row: ClusterRow) -> tuple[int | str | None, ...]:

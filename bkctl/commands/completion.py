@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from bkctl.commands.output_options import Settings
+from bkctl.commands.output_options import ConfigOptions
 
 HELP = """\
 Completed are commands, options, their values where there is a choice, and names of backups where
@@ -77,7 +77,7 @@ _SCRIPTS = {Shell.BASH: _BASH, Shell.ZSH: _ZSH, Shell.FISH: _FISH}
 def completion(
     *,
     shell: Annotated[Shell, typer.Argument(help="Whose script to print.")],
-    settings: Settings,
+    settings: ConfigOptions,
 ) -> None:
     """Print a shell's script."""
     typer.echo(_SCRIPTS[shell], nl=False)

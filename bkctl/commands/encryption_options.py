@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.errors import UsageError
 from bkctl.ui import log
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 
-class Encryption(Group, frozen=True):
+class Encryption(OptionGroup, frozen=True):
     """Encryption of backups"""
 
     crypter_method: Annotated[

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Struct
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option, required
 from bkctl.errors import UsageError
 
@@ -22,7 +22,7 @@ _DASK = re.compile(r"dask(?P<tls>\+tls)?://(?P<place>[^/?#@\s]+:\d{1,5})/?")
 _SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"})
 
 
-class Executors(Group, frozen=True):
+class Executors(OptionGroup, frozen=True):
     """Who does the work"""
 
     executor: Annotated[

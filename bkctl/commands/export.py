@@ -15,7 +15,7 @@ from bkctl.commands.config import value_origin
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.export_sources import of_chain, of_stores, stores_to_read
 from bkctl.commands.file_options import GroupReadable
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.jobs import bounded_jobs, telling_jobs
 from bkctl.commands.options import option, parse_ts, required
 from bkctl.commands.output_options import Output
@@ -113,7 +113,7 @@ Names = Annotated[
 ]
 
 
-class Files(Group, frozen=True):
+class Files(OptionGroup, frozen=True):
     """Files"""
 
     to: Annotated[
@@ -268,7 +268,7 @@ def _request(
         import pyarrow  # noqa: F401 - what all of it is made with
     except ImportError:
         raise missing_library("bkctl export", "pyarrow>=19") from None
-    from bkctl.restore.export.pairs import KeyFormat
+    from bkctl.restore.export.pairs import ExportKeyFormat
     from bkctl.restore.export.request import ExportRequest
     from bkctl.restore.export.time_zone import zone_of
 
@@ -282,7 +282,7 @@ def _request(
         file_size=size("--file-size", files.file_size),
         tables=table_filter(tables),
         time_zone=files.time_zone,
-        key_format=KeyFormat(files.key_format.value),
+        key_format=ExportKeyFormat(files.key_format.value),
         jobs=jobs,
         rate_limit=options.bytes_a_second(rate_limit),
         work_dir=access.work_dir,

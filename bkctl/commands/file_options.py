@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.amounts import size
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.process.files import access
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bkctl.sst.writer import Compression
 
 
-class SstFiles(Group, frozen=True):
+class SstFiles(OptionGroup, frozen=True):
     """Files of the backup"""
 
     compression: Annotated[

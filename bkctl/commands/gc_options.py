@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.amounts import duration
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import notify, option, parse_ts
 from bkctl.errors import UsageError
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bkctl.backup.resolve_locks import LivingCluster
 
 
-class GarbageCollection(Group, frozen=True):
+class GarbageCollection(OptionGroup, frozen=True):
     """Garbage collection"""
 
     gc_ttl: Annotated[

@@ -56,7 +56,7 @@ NOT_FOUND, NOT_COVERED = 1, 3
 Key = Annotated[str, typer.Argument(metavar="KEY", help="The raw user key.")]
 
 
-class Chosen(Backups, frozen=True):
+class BackupChoice(Backups, frozen=True):
     """The repository"""
 
     at: Annotated[
@@ -85,7 +85,7 @@ def get(
     *,
     key: Key,
     backup: Backup = None,
-    backups: Chosen,
+    backups: BackupChoice,
     key_format: FormatOfKey = KeyFormat.HEX,
     keyspace: Keyspace = None,
     value_only: ValueOnly = False,
@@ -93,7 +93,7 @@ def get(
     output: Output,
 ) -> None:
     """Read a key and say what is known of it."""
-    from bkctl.repository.reading import State, open_chain
+    from bkctl.repository.reading import KeyState, open_chain
     from bkctl.ui import answers
 
     if output.json and value_only:
@@ -116,7 +116,7 @@ def get(
                 id_of_keyspace(keyspace, of_backup=True), raw_key, b"", is_raw=is_raw
             )[0]
         answer = reader.get(raw_key)
-        is_found = answer.state is State.FOUND
+        is_found = answer.state is KeyState.FOUND
         if is_found and value_only:
             sys.stdout.buffer.write(answer.value or b"")
             return
@@ -128,7 +128,7 @@ def get(
     if not is_found:
         missing = answers.missing_line(answer, reader.backups, reader.end_ts)
         log.info(answer.state.value, missing)
-        raise typer.Exit(NOT_COVERED if answer.state is State.NOT_COVERED else NOT_FOUND)
+        raise typer.Exit(NOT_COVERED if answer.state is KeyState.NOT_COVERED else NOT_FOUND)
 
 
 def check_choice(backup: str | None, at: int | None) -> None:

@@ -25,7 +25,7 @@ COMPARED = "compared"
 """In an option's annotation: `--resume` and each `--part` must give what the first run gave."""
 
 
-class Group(Struct, frozen=True, kw_only=True):
+class OptionGroup(Struct, frozen=True, kw_only=True):
     """What some options say; each field is one or a group of them, and has a default."""
 
     def compared(self) -> dict[str, object]:
@@ -33,7 +33,7 @@ class Group(Struct, frozen=True, kw_only=True):
         found: dict[str, object] = {}
         for field in _fields(type(self)):
             value = getattr(self, field.name)
-            if isinstance(value, Group):
+            if isinstance(value, OptionGroup):
                 found |= value.compared()
             elif COMPARED in get_args(field.annotation) and value != field.default:
                 found[field.name.replace("_", "-")] = to_builtins(value)
@@ -73,15 +73,15 @@ def _grouped(fields: tuple[inspect.Parameter, ...], given: dict[str, Any]) -> di
 
 
 def _is_group(annotation: object) -> bool:
-    return isinstance(annotation, type) and issubclass(annotation, Group)
+    return isinstance(annotation, type) and issubclass(annotation, OptionGroup)
 
 
 @cache
-def _fields(kind: type[Group]) -> tuple[inspect.Parameter, ...]:
+def _fields(kind: type[OptionGroup]) -> tuple[inspect.Parameter, ...]:
     # A group may go on from another, whose options keep their own heading.
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
-        if issubclass(base, Group):
+        if issubclass(base, OptionGroup):
             own = inspect.get_annotations(base, eval_str=True)
             hints |= {name: _under(_title(base), hint) for name, hint in own.items()}
     return tuple(
@@ -92,7 +92,7 @@ def _fields(kind: type[Group]) -> tuple[inspect.Parameter, ...]:
     )
 
 
-def _title(kind: type[Group]) -> str:
+def _title(kind: type[OptionGroup]) -> str:
     return (kind.__doc__ or "").partition("\n")[0].rstrip(".")
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 
 
-class Hooks(Group, frozen=True):
+class Hooks(OptionGroup, frozen=True):
     """Who is told of the end"""
 
     metrics_file: Annotated[

@@ -24,7 +24,7 @@ from bkctl.ui.output import exact
 
 if TYPE_CHECKING:
     from bkctl.repository.archive.report import Report
-    from bkctl.ui.outcome import Outcome
+    from bkctl.ui.outcome import CommandOutcome
 
 HOOK_SECONDS = 60.0
 _ENDING_SECONDS = 5.0
@@ -35,7 +35,7 @@ _NOT_PASSED_ON = ("BKCTL_ON_SUCCESS", "BKCTL_ON_FAILURE")
 def run_hook(
     option: str,
     command: str,
-    report: Report | Outcome,
+    report: Report | CommandOutcome,
     exit_code: int,
     seconds: float = HOOK_SECONDS,
 ) -> None:
@@ -78,7 +78,7 @@ def _interrupt(signum: int, frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _environment(report: Report | Outcome, exit_code: int) -> dict[str, str]:
+def _environment(report: Report | CommandOutcome, exit_code: int) -> dict[str, str]:
     outside = {key: value for key, value in os.environ.items() if key not in _NOT_PASSED_ON}
     return outside | {
         "BKCTL_STATUS": report.status,

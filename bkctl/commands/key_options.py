@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.options import option
 from bkctl.errors import UsageError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _MAX_DIGITS = 20
 
 
-class Keys(Group, frozen=True):
+class KeyOptions(OptionGroup, frozen=True):
     """Keys"""
 
     start_key: Annotated[
@@ -87,7 +87,7 @@ def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
     return first, last
 
 
-class KeysOfKeyspace(Keys, frozen=True):
+class KeysOfKeyspace(KeyOptions, frozen=True):
     """Keys"""
 
     keyspace: Annotated[

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from bkctl.commands.command_help import IS_ALL
-from bkctl.commands.grouping import Group, flattened
+from bkctl.commands.grouping import OptionGroup, flattened
 from bkctl.commands.options import option
 from bkctl.ui import log, redaction
 from bkctl.ui import quiet as held
@@ -49,7 +49,7 @@ _ASKED_FOR_ANSWERS = frozenset(
 )
 
 
-class Log(Group, frozen=True):
+class Log(OptionGroup, frozen=True):
     """Settings and output"""
 
     log_file: Annotated[

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from bkctl.commands.config import load_config
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.ui import log
 from bkctl.ui.log import LogFormat
@@ -19,7 +19,7 @@ def _use_log_format(log_format: LogFormat) -> LogFormat:
     return log_format
 
 
-class Settings(Group, frozen=True):
+class ConfigOptions(OptionGroup, frozen=True):
     """Settings and output"""
 
     config: Annotated[
@@ -44,7 +44,7 @@ class Settings(Group, frozen=True):
     ] = LogFormat.TEXT
 
 
-class Output(Settings, frozen=True):
+class Output(ConfigOptions, frozen=True):
     """Settings and output"""
 
     json: Annotated[bool, option("--json", help="Print one JSON document on stdout.")] = False

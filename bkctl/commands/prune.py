@@ -10,7 +10,7 @@ from bkctl.commands import options
 from bkctl.commands.amounts import duration
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.file_options import GroupReadable
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.output_options import Output
 from bkctl.commands.removing import DryRun, remove, tell_removal
 from bkctl.commands.repository_options import Backups, WaitLock
@@ -18,7 +18,7 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.repository.prune import PrunePlan
-    from bkctl.repository.retention import Policy
+    from bkctl.repository.retention import RetentionPolicy
 
 HELP = """\
 A backup stays if one of the options keeps it, or if one that stays builds on it: no chain is
@@ -48,7 +48,7 @@ leaves only whole backups; the next one does the rest.
 """
 
 
-class Keep(Group, frozen=True):
+class Keep(OptionGroup, frozen=True):
     """What stays"""
 
     keep_last: Annotated[
@@ -93,13 +93,13 @@ class Keep(Group, frozen=True):
         ),
     ] = None
 
-    def policy(self) -> Policy:
+    def policy(self) -> RetentionPolicy:
         """What they say together; UsageError where that is nothing."""
         from bkctl.repository.archive.marks import check_tag
-        from bkctl.repository.retention import Policy
+        from bkctl.repository.retention import RetentionPolicy
 
         within = self.keep_within
-        policy = Policy(
+        policy = RetentionPolicy(
             last=self.keep_last or 0,
             daily=self.keep_daily or 0,
             weekly=self.keep_weekly or 0,

@@ -12,7 +12,7 @@ from msgspec import Struct, structs
 from bkctl.backup.opening import Opened
 from bkctl.backup.scope import Scope
 from bkctl.codec.tso import format_ts
-from bkctl.commands.cluster_options import Tls
+from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import ReadAll, option, required
 from bkctl.commands.output_options import Output
@@ -30,7 +30,7 @@ from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
 from bkctl.store.ident import API_V1
 from bkctl.ui import log, naming
-from bkctl.ui.output import Rows
+from bkctl.ui.output import OutputRows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -99,7 +99,7 @@ def ranges(
     tables: Filter = None,
     keys: KeysOfKeyspace,
     pd: Pd = None,
-    tls: Tls,
+    tls: TlsOptions,
     access: SourceAccess,
     raw: RawOfVersion,
     read_all: ReadAll = False,
@@ -284,22 +284,22 @@ def _in_words(scope: Scope) -> str:
     return f"incremental, after {scope.start_ts} ({format_ts(scope.start_ts)}) up to {until}"
 
 
-def _lists(shown: _Shown) -> Iterator[tuple[str, Rows]]:
+def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
     """The lists of the JSON document, entries made as they are printed."""
     from bkctl.ui.tables import raw_gaps
 
     plan = shown.plan
-    yield "ranges", Rows((*_columns(shown), "approximate_bytes"), _with_bytes(_rows(shown)))
+    yield "ranges", OutputRows((*_columns(shown), "approximate_bytes"), _with_bytes(_rows(shown)))
     skipped = ((entry.region_id, entry.reason) for entry in plan.skipped)
-    yield "skipped", Rows(("region_id", "reason"), skipped)
+    yield "skipped", OutputRows(("region_id", "reason"), skipped)
     gaps = (
         (gap.start_key.hex().upper(), gap.end_key.hex().upper())
         for gap in raw_gaps(plan.gaps, shown.plain)
     )
-    yield "gaps", Rows(("start_key", "end_key"), gaps)
+    yield "gaps", OutputRows(("start_key", "end_key"), gaps)
     if shown.refused:
         columns = ("region_id", "start_key", "end_key", "kind", "message")
-        yield "failed", Rows(columns, map(_failed, shown.refused))
+        yield "failed", OutputRows(columns, map(_failed, shown.refused))
 
 
 def _with_bytes(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import Annotated
 
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.errors import UsageError
 
@@ -18,7 +18,7 @@ class ApiVersionName(str, Enum):
     V2 = "v2"
 
 
-class Raw(Group, frozen=True):
+class Raw(OptionGroup, frozen=True):
     """Raw pairs"""
 
     raw: Annotated[

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import structs
 
-from bkctl.commands.cluster_options import Tls
+from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
 from bkctl.commands.region_options import RegionMapFrom, StoreId, load_region_map
@@ -77,7 +77,7 @@ def regions(
     more: More = None,
     region_map: RegionMapFrom = None,
     pd: Pd = None,
-    tls: Tls,
+    tls: TlsOptions,
     store_id: StoreId = None,
     check: Annotated[
         bool, typer.Option("--check", help="Check the region map, or else the store's own regions.")
@@ -237,19 +237,19 @@ def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
 
 def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
     """What is wrong with a region map: overlaps, duplicates, keys of another mode, gaps."""
-    from bkctl.ui.tables import KeyRange, MapProblem
+    from bkctl.ui.tables import KeyRangeCell, MapProblem
 
     kept_ids = {region.id for region in loaded.regions}
     for dropped in loaded.dropped:
         lost = dropped.region
         kind = "duplicate" if lost.id in kept_ids else "overlap"
-        yield MapProblem(kind, lost.id, KeyRange(lost.start_key, lost.end_key), dropped.reason)
+        yield MapProblem(kind, lost.id, KeyRangeCell(lost.start_key, lost.end_key), dropped.reason)
     for region in loaded.regions:
         if reason := _bad_key(region, is_raw):
-            keys = KeyRange(region.start_key, region.end_key)
+            keys = KeyRangeCell(region.start_key, region.end_key)
             yield MapProblem("bad key", region.id, keys, reason)
     for gap in loaded.gaps(b"", b""):
-        keys = KeyRange(gap.start_key, gap.end_key)
+        keys = KeyRangeCell(gap.start_key, gap.end_key)
         yield MapProblem("gap", None, keys, "no region covers these keys")
 
 

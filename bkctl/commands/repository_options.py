@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.duration import parse_duration
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option, required
 from bkctl.commands.storage_url import typed_storage
 from bkctl.errors import UsageError
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
-class Repository(Group, frozen=True):
+class Repository(OptionGroup, frozen=True):
     """The repository"""
 
     storage: Annotated[

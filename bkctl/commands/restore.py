@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.cluster_options import Tls
+from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.config import value_origin
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.file_options import GroupReadable
-from bkctl.commands.get import Chosen
-from bkctl.commands.grouping import Group
+from bkctl.commands.get import BackupChoice
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.jobs import bounded_jobs
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import (
@@ -105,14 +105,14 @@ Partial = Annotated[
 ]
 
 
-class Directory(Group, frozen=True):
+class Directory(OptionGroup, frozen=True):
     """Into a directory"""
 
     to: Annotated[Path | None, option("--to", metavar="DIR", help="The directory to make.")] = None
     update: Annotated[bool, option("--update", help="Bring what --to holds up to date.")] = False
 
 
-class Fetching(Group, frozen=True):
+class Fetching(OptionGroup, frozen=True):
     """How files are fetched"""
 
     no_verify: Annotated[bool, option("--no-verify", help="Take files as they are, unread.")] = (
@@ -138,11 +138,11 @@ def restore(
     ctx: typer.Context,
     backup: Backup = None,
     name: Name = None,
-    backups: Chosen,
+    backups: BackupChoice,
     directory: Directory,
     cluster: IntoCluster,
     tidb: IntoTidb,
-    tls: Tls,
+    tls: TlsOptions,
     tables: Filter = None,
     keys: KeysOfKeyspace,
     allow_gaps: AllowGaps = False,
@@ -210,7 +210,7 @@ def restore(
 
 
 def _window(
-    keys: KeysOfKeyspace, backups: Chosen, name: str | None, cipher: Cipher | None
+    keys: KeysOfKeyspace, backups: BackupChoice, name: str | None, cipher: Cipher | None
 ) -> tuple[bytes, bytes]:
     """The keys that are asked for, by names of tables as of the backup's end.
 

@@ -10,7 +10,7 @@ import typer
 from bkctl.codec.tso import format_ts
 from bkctl.commands import tasks
 from bkctl.commands.amounts import size
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import ProgressMode, option
 from bkctl.commands.restore_as_new import AsNew
 from bkctl.commands.skipped_backups import warn_of_skipped
@@ -53,7 +53,7 @@ Pd = Annotated[
 ]
 
 
-class IntoCluster(Group, frozen=True):
+class IntoCluster(OptionGroup, frozen=True):
     """Into a living cluster"""
 
     pd: Pd = None

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from bkctl.restore.settings import Kind, Setting, SettingsReport, Status
+from bkctl.restore.settings import Setting, SettingKind, SettingsReport, Status
 from bkctl.ui.output import Page
 
 _MAX_NAMES = 10
 _LABELS = {
-    Kind.RESOURCE_GROUP: "resource group",
-    Kind.PLACEMENT_POLICY: "placement policy",
-    Kind.TIFLASH_REPLICA: "TiFlash replica",
-    Kind.TABLE_ATTRIBUTES: "attributes",
-    Kind.AUTO_INCREMENT: "next AUTO_INCREMENT value",
+    SettingKind.RESOURCE_GROUP: "resource group",
+    SettingKind.PLACEMENT_POLICY: "placement policy",
+    SettingKind.TIFLASH_REPLICA: "TiFlash replica",
+    SettingKind.TABLE_ATTRIBUTES: "attributes",
+    SettingKind.AUTO_INCREMENT: "next AUTO_INCREMENT value",
 }
 _NOT_IN_BACKUPS = (
     "Backups do not contain PD's configuration, rules created with pd-ctl, or policies set with "
@@ -35,7 +35,7 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
         if manual := report.select(Status.MANUAL, kind):
             yield (
                 f"not in force until you run the SQL in this command's output: {label} "
-                f"{'' if kind is Kind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
+                f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
     if tables := report.select(Status.ENABLED):
         remedy = (
@@ -71,8 +71,8 @@ def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
     """Print what bkctl restores to PD, followed by every statement that is left to run."""
     done, verb = (Status.PLANNED, "would be restored") if dry_run else (Status.RESTORED, "restored")
     for kind, label in (
-        (Kind.RESOURCE_GROUP, "resource groups"),
-        (Kind.PLACEMENT_POLICY, "placement policies"),
+        (SettingKind.RESOURCE_GROUP, "resource groups"),
+        (SettingKind.PLACEMENT_POLICY, "placement policies"),
     ):
         if restored := report.select(done, kind):
             page.line(f"  PD      {label} {verb}: {_list_names(restored)}")

@@ -10,7 +10,7 @@ import typer
 
 from bkctl.codec.saved_text import decode_text
 from bkctl.codec.tso import format_ts
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.commands.restore_cluster import only_if_given, tell_restore
 from bkctl.commands.skipped_backups import warn_of_skipped
@@ -46,7 +46,7 @@ TiDb = Annotated[
 ]
 
 
-class IntoTidb(Group, frozen=True):
+class IntoTidb(OptionGroup, frozen=True):
     """Into a TiDB in use"""
 
     tidb: TiDb = None

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.encryption_options import Encryption
-from bkctl.commands.get import NOT_COVERED, Backup, Chosen, check_choice, warn, with_rows
+from bkctl.commands.get import NOT_COVERED, Backup, BackupChoice, check_choice, warn, with_rows
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
 from bkctl.tidb.keys import table_of
 from bkctl.ui import log, naming
 from bkctl.ui.keys import describe_key
-from bkctl.ui.output import Page, Rows, print_json_lists
+from bkctl.ui.output import OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
     from bkctl.repository.archive.coverage import KeySet
@@ -54,7 +54,7 @@ Limit = Annotated[
 def scan(
     *,
     backup: Backup = None,
-    backups: Chosen,
+    backups: BackupChoice,
     keys: KeysOfKeyspace,
     limit: Limit = 100,
     encryption: Encryption,
@@ -132,11 +132,11 @@ def _written(raw_key: bytes) -> str:
 def _print_json(found: _Found) -> None:
     from bkctl.ui.answers import PAIR_COLUMNS, pair_rows
 
-    def lists() -> Iterator[tuple[str, Rows]]:
-        yield "pairs", Rows(PAIR_COLUMNS, pair_rows(found.read()))
+    def lists() -> Iterator[tuple[str, OutputRows]]:
+        yield "pairs", OutputRows(PAIR_COLUMNS, pair_rows(found.read()))
         missing = [(keys.start_key, keys.end_key) for keys in found.not_covered().ranges]
         for name, ranges in (("not_covered", missing), ("left", found.left())):
             rows = [(start.hex().upper(), end.hex().upper()) for start, end in ranges]
-            yield name, Rows(("start_key", "end_key"), rows)
+            yield name, OutputRows(("start_key", "end_key"), rows)
 
     print_json_lists(lists())

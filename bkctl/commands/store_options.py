@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.commands.grouping import COMPARED, Group
+from bkctl.commands.grouping import COMPARED, OptionGroup
 from bkctl.commands.options import WorkDir, notify, option
 from bkctl.errors import UsageError
 from bkctl.store.raft_log_mode import RaftLogMode
@@ -27,7 +27,7 @@ class Recovery(str, Enum):
     POINT_IN_TIME = "point-in-time"
 
 
-class SourceAccess(Group, frozen=True):
+class SourceAccess(OptionGroup, frozen=True):
     """How stores are read"""
 
     allow_minority: Annotated[

@@ -18,16 +18,16 @@ from bkctl.commands.grouping import flattened
 from bkctl.commands.hook_options import Hooks
 from bkctl.commands.watch import Watchers, as_own, watched
 from bkctl.ui import log
-from bkctl.ui.outcome import FAILURES_TOLD, Failure, Outcome
+from bkctl.ui.outcome import FAILURES_TOLD, CommandOutcome, Failure
 
 _STATUSES = {0: "ok", 5: "damaged"}
 _META = "bkctl.watchers"
 
 
-class _Current:
+class _CurrentRun:
     """What the command that is running has told."""
 
-    outcome = Outcome("", "")
+    outcome = CommandOutcome("", "")
 
 
 def tell(
@@ -40,7 +40,7 @@ def tell(
 ) -> None:
     """Say what came of the command that is running; see Outcome. The last word counts."""
     told = tuple(errors)[:FAILURES_TOLD]
-    _Current.outcome = Outcome("", "", name, told, files, size, 0.0, result)
+    _CurrentRun.outcome = CommandOutcome("", "", name, told, files, size, 0.0, result)
 
 
 @contextlib.contextmanager
@@ -50,9 +50,9 @@ def watched_over(ctx: typer.Context) -> Iterator[None]:
     if ctx.params.get("dry_run"):
         yield
         return
-    begun, _Current.outcome = time.time(), Outcome("", "")
+    begun, _CurrentRun.outcome = time.time(), CommandOutcome("", "")
 
-    def outcome(error: BaseException | None) -> Outcome:
+    def outcome(error: BaseException | None) -> CommandOutcome:
         return _outcome(command, error, round(time.time() - begun, 3))
 
     watchers = Watchers(command, Hooks(**ctx.meta.get(_META, {})), makes_backup=False)
@@ -68,19 +68,21 @@ def watched_over(ctx: typer.Context) -> Iterator[None]:
             _log(watch.report)
 
 
-def _outcome(command: str, error: BaseException | None, seconds: float) -> Outcome:
-    code, told = exit_code_of(error), _Current.outcome
+def _outcome(command: str, error: BaseException | None, seconds: float) -> CommandOutcome:
+    code, told = exit_code_of(error), _CurrentRun.outcome
     errors = told.errors
     if error is not None and not isinstance(error, typer.Exit):
         own = as_own(error)
         errors = (Failure(own.kind, str(own)), *errors)
     status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
-    return Outcome(command, status, told.name, errors, told.files, told.size, seconds, told.result)
+    return CommandOutcome(
+        command, status, told.name, errors, told.files, told.size, seconds, told.result
+    )
 
 
 def _log(outcome: object) -> None:
     """Sum it up for machines, unless the command has come to nothing: its error says all then."""
-    assert isinstance(outcome, Outcome)
+    assert isinstance(outcome, CommandOutcome)
     if outcome.result is None:
         return
     log.detail(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands import options, tasks
-from bkctl.commands.cluster_options import Tls
+from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.jobs import bounded_jobs, telling_jobs
 from bkctl.commands.output_options import Output
@@ -131,7 +131,7 @@ def verify(
     against: AgainstDbs = None,
     region_map: RegionMapFrom = None,
     pd: Pd = None,
-    tls: Tls,
+    tls: TlsOptions,
     gc_safe_point: GcSafePoint = None,
     jobs: options.Jobs = None,
     allow_gaps: options.AllowGaps = False,

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from bkctl.process.events import Listener
     from bkctl.repository.archive.report import Report
     from bkctl.ui.metrics import RunMetrics
-    from bkctl.ui.outcome import Outcome
+    from bkctl.ui.outcome import CommandOutcome
     from bkctl.ui.task_metrics import TaskMetrics
 
-FailedReport = Callable[[BkctlError], "Report | Outcome"]
+FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 """The report of a run that ended by this error before it had one."""
 
 
@@ -50,7 +50,7 @@ class Watch:
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
         self._watchers = watchers
         self._metrics: RunMetrics | TaskMetrics | None = None
-        self.report: Report | Outcome | None = None
+        self.report: Report | CommandOutcome | None = None
         self.failed = failed
 
     def listener(self, display: Listener) -> Listener:
@@ -94,7 +94,7 @@ class Watch:
 
     @staticmethod
     def _write_metrics(
-        metrics: RunMetrics | TaskMetrics, path: Path, report: Report | Outcome, code: int
+        metrics: RunMetrics | TaskMetrics, path: Path, report: Report | CommandOutcome, code: int
     ) -> None:
         from bkctl.ui.metrics_file import read_samples, series_of_others, write_metrics
 

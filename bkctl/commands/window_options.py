@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Annotated
 
 from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_ahead, parse_timestamp
-from bkctl.commands.grouping import Group
+from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import FromClock, option, parse_ts
 from bkctl.errors import UsageError
 from bkctl.store.last_write import last_write
 from bkctl.ui import log
 
 
-class Window(Group, frozen=True, dict=True):
+class Window(OptionGroup, frozen=True, dict=True):
     """Time"""
 
     start_ts: Annotated[

@@ -28,7 +28,7 @@ Advance = Callable[[FetchProgress], None]
 """Called after each file; returns at once."""
 
 
-class Tally:
+class FetchCounter:
     """Counts files on their way, which are so many with so many bytes, and tells `advance`."""
 
     def __init__(self, total_files: int, total_size: int, advance: Advance) -> None:

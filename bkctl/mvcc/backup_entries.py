@@ -25,7 +25,7 @@ from msgspec import Struct
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.batch import Keys, Records, with_timestamps
+from bkctl.mvcc.batch import VersionKeys, WriteRecords, with_timestamps
 from bkctl.mvcc.entries import account_long
 from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.mvcc.keys import MAX_TS, TS_SIZE, decode_data_key
@@ -152,7 +152,7 @@ class WriteChecker(_Checker):
             raise CorruptionError(f"is of type {int(types[0]):#04x}, neither Put nor Delete")
         if bounds.start_ts == 0 and is_delete.any():
             raise CorruptionError("is a Delete, which only an incremental backup has")
-        records = Records.read(strings)
+        records = WriteRecords.read(strings)
         collected = (records.fences != 0) & (records.fences <= np.uint64(bounds.end_ts))
         if collected.any():
             raise CorruptionError(
@@ -209,7 +209,7 @@ class RawChecker(_Checker):
         account_raw(counted, key_column, value_column, self._api_version)
         return ()
 
-    def _check_versions(self, read: Keys, values: ByteStrings) -> None:
+    def _check_versions(self, read: VersionKeys, values: ByteStrings) -> None:
         bounds, ts = self._bounds, read.commit_ts
         # Archives of br do not say as of when raw pairs are.
         latest = np.uint64(bounds.end_ts or MAX_TS)
@@ -240,8 +240,8 @@ def long_value_keys(keys: Sequence[bytes], values: Sequence[bytes]) -> list[byte
     return found
 
 
-def _read_keys(keys: Sequence[bytes], previous: bytes) -> Keys:
-    read = Keys.read(ByteStrings.of(keys), previous)
+def _read_keys(keys: Sequence[bytes], previous: bytes) -> VersionKeys:
+    read = VersionKeys.read(ByteStrings.of(keys), previous)
     if not read.is_new.all():
         raise CorruptionError("is a second version of its key, and a snapshot has one")
     return read

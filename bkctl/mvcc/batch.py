@@ -26,7 +26,7 @@ _USUAL_VARINT = 9
 _SLACK = 16
 
 
-class Keys(Struct):
+class VersionKeys(Struct):
     """The keys of a batch: commit timestamps, and where a new user key begins.
 
     `is_new[i]` is false when key `i` is another version of the key before it.
@@ -37,7 +37,7 @@ class Keys(Struct):
     is_new: Mask
 
     @classmethod
-    def read(cls, keys: ByteStrings, previous: bytes) -> Keys:
+    def read(cls, keys: ByteStrings, previous: bytes) -> VersionKeys:
         """Read keys in order; `previous` is the user key part that came before the first."""
         if int(keys.lengths.min()) < _MIN_KEY:
             shortest = keys[int(keys.lengths.argmin())]
@@ -95,7 +95,7 @@ class DamagedRecordError(CorruptionError):
         return cls(row, "write record cannot be read")
 
 
-class Records(Struct):
+class WriteRecords(Struct):
     """The fields of write records: where start_ts and the short value lie in `data`, the fence.
 
     `short_lengths` is -1 for a record that carries no short value, `fences` 0 where there is none.
@@ -109,7 +109,7 @@ class Records(Struct):
     fences: U64
 
     @classmethod
-    def read(cls, values: ByteStrings, types: U8 | None = None) -> Records:
+    def read(cls, values: ByteStrings, types: U8 | None = None) -> WriteRecords:
         """Read records; DamagedRecordError names the first that cannot be read.
 
         `types` are what `check_types` gave for them, if it was asked before.

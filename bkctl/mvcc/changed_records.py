@@ -23,7 +23,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError, NoBaseError, StorageError
-from bkctl.mvcc.batch import Keys
+from bkctl.mvcc.batch import VersionKeys
 from bkctl.mvcc.key_sum import KeySum
 from bkctl.mvcc.keys import TS_SIZE, decode_ts, encode_ts
 from bkctl.mvcc.raw import is_deletion
@@ -38,7 +38,7 @@ Shown = Iterator[tuple[ByteStrings, ByteStrings]]
 """Keys and records that a snapshot of a store shows, in order, some at a time."""
 
 
-class Records(Protocol):
+class RecordSource(Protocol):
     """A scan of a chain's records, all versions; see `ColumnScan.take`."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
@@ -63,7 +63,7 @@ RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02")
 class ChangedRecords:
     """A scan of the records that differ; take from it until it gives None."""
 
-    def __init__(self, shown: Shown, chain: Records, form: Form, shown_keys: KeySum) -> None:
+    def __init__(self, shown: Shown, chain: RecordSource, form: Form, shown_keys: KeySum) -> None:
         """The keys of all puts that are shown are counted into `shown_keys` on the way."""
         self._ours = _Ours(shown, form, shown_keys)
         self._theirs = _Theirs(chain, form, shown_keys)
@@ -194,7 +194,7 @@ class _Ours:
 class _Theirs:
     """What the chain shows, and what it has deleted, as far as that was read; as `_Ours`."""
 
-    def __init__(self, records: Records, form: Form, shown_keys: KeySum) -> None:
+    def __init__(self, records: RecordSource, form: Form, shown_keys: KeySum) -> None:
         self._records, self._form, self._sum = records, form, shown_keys
         self._keys = _Keys.none()
         self._deleted: list[bytes] = []
@@ -211,7 +211,7 @@ class _Theirs:
         if read is None:
             return False
         keys, values = read
-        is_new = Keys.read(keys, self.reached).is_new
+        is_new = VersionKeys.read(keys, self.reached).is_new
         # Of each key the newest version counts, and is shown if it is a put.
         is_put = self._form.is_put(values)
         is_shown = is_new & is_put

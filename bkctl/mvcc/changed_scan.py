@@ -13,11 +13,11 @@ from bkctl.mvcc.changed_records import (
     RAW_PAIRS,
     WRITES,
     ChangedRecords,
-    Records,
+    RecordSource,
 )
 from bkctl.mvcc.decide import Decider
 from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.picker import Decisions
+from bkctl.mvcc.picker import DecidedKeys
 from bkctl.mvcc.raw import RawLayout, RawScanner
 from bkctl.mvcc.scan import EntryScanner
 from bkctl.mvcc.write import DELETE, PUT
@@ -40,7 +40,7 @@ class ChangedScanner(EntryScanner):
         upper: bytes,
         since: int,
         end_ts: int,
-        chain: Records | bytes,
+        chain: RecordSource | bytes,
         secret: bytes,
     ) -> None:
         """`chain` is its records, or only the sum of its keys: see `NewerRecords`.
@@ -76,7 +76,7 @@ class NewerRecords:
     ) -> None:
         """The keys of puts that are shown at both times are counted into `then` and `now`."""
         self._reads, self._since, self._known = store.reads(), np.uint64(since), known
-        self._past, self._present = Decisions(), store.picker
+        self._past, self._present = DecidedKeys(), store.picker
         self._then, self._now = then, now
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
@@ -118,7 +118,7 @@ class ChangedRawScanner:
         lower: bytes,
         upper: bytes,
         layout: RawLayout,
-        chain: Records,
+        chain: RecordSource,
     ) -> None:
         """The layout's start is where the chain ended."""
         self._shown = RawScanner(database, family, lower, upper, layout, shows_all=True)

@@ -33,7 +33,7 @@ from bkctl.mvcc.keys import (
 from bkctl.mvcc.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.presume import End, Home, presume_end
 from bkctl.mvcc.write import ROLLBACK, parse_write
-from bkctl.store.scan import Records, RecordScan
+from bkctl.store.scan import RecordReader, RecordScan
 
 _BATCH = 256
 _TAKEN = 4096
@@ -70,7 +70,7 @@ class LockDecider:
     """Decides locks by the stores that `open_stores` opens when a lock asks for them."""
 
     def __init__(
-        self, open_stores: Callable[[], Iterable[Records]], home: Home | None = None
+        self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
     ) -> None:
         """`home` is given where the cluster is dead: transactions without an end get one."""
         self._open_stores, self._home = open_stores, home
@@ -105,7 +105,7 @@ class LockDecider:
         return "this store holds no trace of its primary, which another store decides"
 
 
-def _find_end(database: Records, primary: bytes, start_ts: int) -> End | None:
+def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | None:
     """(commit_ts, or None if rolled back) of the transaction; None if it has no record here."""
     first = versioned_key(primary, MAX_TS)
     last = first[:-TS_SIZE] + encode_ts(start_ts)

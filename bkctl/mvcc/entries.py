@@ -16,7 +16,7 @@ from bkctl.mvcc.keys import TS_SIZE
 BATCH_LIMIT = 1024
 
 
-class Segment(Struct):
+class EntrySegment(Struct):
     """Entries picked out of one read: keys and records as stored, and what they stand for.
 
     `short_values` are the values of all entries but those in `is_long`, whose values are in
@@ -32,11 +32,11 @@ class Segment(Struct):
     def __len__(self) -> int:
         return len(self.keys)
 
-    def slice(self, start: int, stop: int) -> Segment:
+    def slice(self, start: int, stop: int) -> EntrySegment:
         """Entries `[start, stop)`."""
         long_start = int(np.count_nonzero(self.is_long[:start]))
         long_stop = long_start + int(np.count_nonzero(self.is_long[start:stop]))
-        return Segment(
+        return EntrySegment(
             self.keys.slice(start, stop),
             self.values.slice(start, stop),
             self.short_values.slice(start, stop),
@@ -44,9 +44,9 @@ class Segment(Struct):
             self.default_keys.slice(long_start, long_stop),
         )
 
-    def compact(self) -> Segment:
+    def compact(self) -> EntrySegment:
         """The same entries, which keep nothing else of their read in memory."""
-        return Segment(
+        return EntrySegment(
             self.keys.compact(),
             self.values.compact(),
             self.short_values.compact(),
@@ -73,7 +73,7 @@ class Segment(Struct):
 class EntryBatch(Struct):
     """Entries in key order; values of `default` follow in chunks."""
 
-    segments: list[Segment] = field(default_factory=list)
+    segments: list[EntrySegment] = field(default_factory=list)
     size: int = 0
 
     @property
@@ -81,7 +81,7 @@ class EntryBatch(Struct):
         """The data key (with timestamp) of the first entry."""
         return self.segments[0].keys[0]
 
-    def add(self, segment: Segment) -> None:
+    def add(self, segment: EntrySegment) -> None:
         """Append entries that follow those it holds."""
         self.segments.append(segment)
         self.size += len(segment)

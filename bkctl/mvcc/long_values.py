@@ -15,7 +15,7 @@ import numpy as np
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.entries import Segment
+from bkctl.mvcc.entries import EntrySegment
 from bkctl.mvcc.keys import about
 from bkctl.store.column_scan import ColumnScan
 from bkctl.store.database import Database
@@ -70,7 +70,7 @@ class LongValues:
             barren += 1
             self._load(keys[start], far=barren > _BARREN_CHUNKS)
 
-    def of(self, segment: Segment) -> Iterator[tuple[Segment, ByteStrings]]:
+    def of(self, segment: EntrySegment) -> Iterator[tuple[EntrySegment, ByteStrings]]:
         """The entries in order, each few with the values that are theirs in `default`.
 
         Raises what `fetch` does.

@@ -14,13 +14,19 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.batch import DamagedRecordError, Keys, Records, check_types, with_timestamps
-from bkctl.mvcc.entries import Segment
+from bkctl.mvcc.batch import (
+    DamagedRecordError,
+    VersionKeys,
+    WriteRecords,
+    check_types,
+    with_timestamps,
+)
+from bkctl.mvcc.entries import EntrySegment
 from bkctl.mvcc.keys import TS_SIZE, about
 from bkctl.mvcc.write import DELETE, PUT
 
 
-class Decisions:
+class DecidedKeys:
     """Follows, from read to read, which keys are decided by a version that came before."""
 
     def __init__(self) -> None:
@@ -51,14 +57,14 @@ class Decisions:
 class Picked(Struct):
     """Versions of a read: `records` are those of its `candidates`, shown are `rows` of these."""
 
-    keys: Keys
+    keys: VersionKeys
     values: ByteStrings
     types: U8
     candidates: I64
-    records: Records
+    records: WriteRecords
     rows: I64
 
-    def segment(self) -> Segment:
+    def segment(self) -> EntrySegment:
         """What is shown, as entries."""
         keys, values = self.keys.strings, self.values
         candidates, records, rows = self.candidates, self.records, self.rows
@@ -75,7 +81,7 @@ class Picked(Struct):
             default_keys = with_timestamps(default_keys, records.start_ts(rows[long_rows]))
             lengths[long_rows] = 0
         short_values = ByteStrings(records.data, records.short_starts[among], lengths)
-        return Segment(keys, values, short_values, is_long, default_keys)
+        return EntrySegment(keys, values, short_values, is_long, default_keys)
 
 
 class Picker:
@@ -89,19 +95,19 @@ class Picker:
         """With `deletes_after`, deletes behind that time are shown whatever `start_ts` is."""
         self._start_ts, self._end_ts = start_ts, end_ts
         self._deletes_after = (start_ts or None) if deletes_after is None else deletes_after
-        self._decisions = Decisions()
+        self._decisions = DecidedKeys()
         self.has_fenced = False
         self.user_key = b""
         self.newest_ts = 0
 
-    def pick(self, keys: ByteStrings, values: ByteStrings) -> Segment | None:
+    def pick(self, keys: ByteStrings, values: ByteStrings) -> EntrySegment | None:
         """What the snapshot shows of one read, if anything; raises CorruptionError."""
         picked = self.look_at(keys, values)
         return picked.segment() if len(picked.rows) else None
 
     def look_at(self, keys: ByteStrings, values: ByteStrings) -> Picked:
         """Which versions of one read the snapshot shows; raises CorruptionError."""
-        read = Keys.read(keys, self.user_key)
+        read = VersionKeys.read(keys, self.user_key)
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         try:
             types = check_types(values)
@@ -116,7 +122,7 @@ class Picker:
         # Where all are meant, as in most of a store, nothing is picked.
         among = slice(None) if len(candidates) == len(keys) else candidates
         try:
-            records = Records.read(values.take(among), types[among])
+            records = WriteRecords.read(values.take(among), types[among])
         except DamagedRecordError as e:
             raise _at_key(e, keys, int(candidates[e.row])) from None
         is_emitted = records.types == PUT

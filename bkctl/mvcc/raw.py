@@ -21,7 +21,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.batch import Keys
+from bkctl.mvcc.batch import VersionKeys
 from bkctl.mvcc.keys import TS_SIZE, about
 from bkctl.store.database import Database
 from bkctl.store.ident import API_NAMES, API_V1TTL, API_V2, expired_by
@@ -92,7 +92,7 @@ class RawScanner:
 
     def _choose_versions(self, keys: ByteStrings, values: ByteStrings) -> I64:
         layout = self._layout
-        read = Keys.read(keys, self._previous)
+        read = VersionKeys.read(keys, self._previous)
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         groups = np.cumsum(read.is_new)
         visible = np.flatnonzero(read.commit_ts <= np.uint64(layout.end_ts))

@@ -15,7 +15,7 @@ import numpy as np
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.decide import Decider, WithDecided, committed_records
-from bkctl.mvcc.entries import BATCH_LIMIT, EntryBatch, Segment
+from bkctl.mvcc.entries import BATCH_LIMIT, EntryBatch, EntrySegment
 from bkctl.mvcc.keys import MAX_TS, decode_data_key
 from bkctl.mvcc.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.long_values import LongValues
@@ -58,7 +58,7 @@ class EntryScanner:
             window = Suffixes(MAX_TS - end_ts, MAX_TS - start_ts - 1)
         self._writes: Writes = database.scan_columns("write", lower, upper, window)
         self.long_values = LongValues(database, upper)
-        self._pending: list[Segment] = []
+        self._pending: list[EntrySegment] = []
         self._pending_size = 0
         self.versions = 0
 

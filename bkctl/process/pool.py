@@ -30,7 +30,7 @@ from bkctl.errors import WorkerDiedError
 from bkctl.process import processes
 from bkctl.process.shared import shared
 from bkctl.process.shortage import cores
-from bkctl.process.worker import EVENT, FREE, READY, Target, Worker
+from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
 _STARTS_BEFORE_GIVING_UP = 3
@@ -82,7 +82,11 @@ class WorkerPool:
     """Runs jobs in worker processes; all methods are called from one thread."""
 
     def __init__(
-        self, target: Target, clock: Callable[[], float] = time.monotonic, *, preload: str = ""
+        self,
+        target: WorkerTarget,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        preload: str = "",
     ) -> None:
         """An empty pool; `adjust_with` gives it workers.
 
@@ -304,7 +308,7 @@ class WorkerPool:
 
 
 @contextlib.contextmanager
-def started_pool(count: int, target: Target, preload: str) -> Iterator[WorkerPool]:
+def started_pool(count: int, target: WorkerTarget, preload: str) -> Iterator[WorkerPool]:
     """A pool of `count` workers that start now; none is left at the end of the block."""
     pool = WorkerPool(target, preload=preload)
     try:

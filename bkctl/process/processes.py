@@ -150,7 +150,7 @@ def _abort_with_threads() -> None:
     sys.unraisablehook = abort
 
 
-class Ending(NamedTuple):
+class ProcessExit(NamedTuple):
     """How a process ended, in words for a message; `is_crash`: a library made it, on what it read.
 
     A library that aborts where memory or threads are scarce proves nothing of what it read.
@@ -160,20 +160,20 @@ class Ending(NamedTuple):
     is_crash: bool
 
 
-def ending_of(exitcode: int | None) -> Ending:
+def ending_of(exitcode: int | None) -> ProcessExit:
     """How a process ended that has `exitcode`, as Python gives it."""
     if exitcode in _WANTS:
-        return Ending(what_failed(_WANTS[exitcode]), is_crash=False)
+        return ProcessExit(what_failed(_WANTS[exitcode]), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:
         how = f"exit code {exitcode}"
     else:
         how = f"killed by {known.get(-exitcode, -exitcode)}"
     if exitcode in _ABORTS and (want := _scarce()) is not None:
-        return Ending(f"{how}, maybe as {what_failed(want)}", is_crash=False)
+        return ProcessExit(f"{how}, maybe as {what_failed(want)}", is_crash=False)
     if exitcode == -signal.SIGKILL:
         how += ", out of memory or killed by hand"
-    return Ending(how, is_crash=-(exitcode or 0) in _CRASHES)
+    return ProcessExit(how, is_crash=-(exitcode or 0) in _CRASHES)
 
 
 def _scarce() -> MemoryError | NoThreadError | None:

@@ -39,7 +39,7 @@ class Rest(Protocol):
         """Tell what is new; whether that was all."""
 
 
-class Target(Protocol):
+class WorkerTarget(Protocol):
     """What runs in a worker: a module-level function (it is sent by name)."""
 
     def __call__(
@@ -54,7 +54,7 @@ class Worker:
     def __init__(
         self,
         number: int,
-        target: Target,
+        target: WorkerTarget,
         cancel_flag: Any,
         preload: str,
         clock: Callable[[], float],
@@ -132,7 +132,7 @@ class Worker:
 
 
 def _worker_main(
-    connection: Connection, target: Target, cancel_flag: Any, preload: str, given: Heartbeats
+    connection: Connection, target: WorkerTarget, cancel_flag: Any, preload: str, given: Heartbeats
 ) -> None:
     processes.begin()
     keep_memory()

@@ -80,7 +80,7 @@ class Plan(Struct, frozen=True):
     unchanged: tuple[BackupRange, ...] = ()
 
 
-class Progress:
+class RegionWalker:
     """Walks the regions of a window that this store is to back up, in key order.
 
     A region counts unless its leader is on another store; where the leader is not known, it
@@ -150,12 +150,12 @@ class Progress:
 def make_plan(
     store_id: int | None, start_key: bytes, end_key: bytes, region_map: RegionMap, is_raw: bool
 ) -> Plan:
-    """Plan the backup of a window of raw user keys; parameters as for `Progress`.
+    """Plan the backup of a window of raw user keys; parameters as for `RegionWalker`.
 
     Raises UsageError for a window that holds nothing, and RegionMapError if a region in the
     window has keys that are not those of the mode: a backup of this plan meets neither.
     """
-    progress = Progress(store_id, start_key, end_key, region_map, is_raw)
+    progress = RegionWalker(store_id, start_key, end_key, region_map, is_raw)
     first, end = _to_encoded_key(start_key, is_raw), _to_encoded_key(end_key, is_raw)
     ranges: list[BackupRange] = []
     with collector_paused():

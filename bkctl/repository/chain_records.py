@@ -31,7 +31,7 @@ from bkctl.sst.source import FileReader
 from bkctl.storage.base import read_many
 from bkctl.store.manifest import LiveFile
 from bkctl.store.merge import SCAN_CHUNK, MergedScan
-from bkctl.store.tables import Run, Tables
+from bkctl.store.tables import SortedRun, Tables
 from bkctl.store.view_files import ViewFiles
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from bkctl.storage.base import RandomReader, Storage
 
 
-class _Layer(Struct, frozen=True):
+class _RecordLayer(Struct, frozen=True):
     """One backup of the chain, and the raw user keys of which its files count."""
 
     backup_dir: BackupDir
@@ -63,7 +63,9 @@ class ChainRecords:
         described = read_many(describe, names)
         usable = chain_coverage([link for _, _, link in described]).usable
         self._layers = [
-            _Layer(backup_dir, {f.name: f for f in meta.files if family_of_file(f) == family}, keys)
+            _RecordLayer(
+                backup_dir, {f.name: f for f in meta.files if family_of_file(f) == family}, keys
+            )
             for (backup_dir, meta, _), keys in zip(described, usable, strict=True)
         ]
         self._tables = _ChainTables(self._layers, family, cipher)
@@ -125,14 +127,14 @@ class _File(LiveFile, frozen=True):
         return self.stored_as
 
 
-def _shown(layer: _Layer, file: BackupFile) -> str:
+def _shown(layer: _RecordLayer, file: BackupFile) -> str:
     return f"{layer.backup_dir.name}/{file.name}"
 
 
 class _ChainTables(Tables):
     """The files of all layers; `levels` are the numbers of those to be read."""
 
-    def __init__(self, layers: Sequence[_Layer], family: str, cipher: Cipher | None) -> None:
+    def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:
         super().__init__(Path(), _StoredFiles(layers, cipher))
         self.family, self.levels = family, frozenset[int]()
         files: list[LiveFile] = []
@@ -154,7 +156,7 @@ class _ChainTables(Tables):
                 )
         self._files = {family: files}
 
-    def runs(self, family: str, lower: bytes, upper: bytes) -> list[Run]:
+    def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
         runs = super().runs(family, lower, upper)
         return [run for run in runs if run.files[0].level - 1 in self.levels]
 
@@ -162,7 +164,7 @@ class _ChainTables(Tables):
 class _StoredFiles(ViewFiles):
     """Opens files of backups, by the names that `_ChainTables` gives them."""
 
-    def __init__(self, layers: Sequence[_Layer], cipher: Cipher | None) -> None:
+    def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
         self._cipher = cipher
         self._by_name = {
             _shown(layer, file): (layer.backup_dir, file)

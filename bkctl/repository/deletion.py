@@ -17,7 +17,7 @@ from bkctl.repository.chain import Chains
 from bkctl.repository.held import why_held
 from bkctl.repository.prune import (
     Decision,
-    Kind,
+    DirectoryKind,
     PrunePlan,
     check_is_repository,
     is_part_at_work,
@@ -68,7 +68,10 @@ def _check_name(catalog: Catalog, name: str) -> None:
     if name == LATEST:
         raise UsageError("latest may be another one tomorrow; name the backup that is to go")
     backup = catalog.chains.look_up(name)
-    if backup.state is BackupState.UNFINISHED and what_is_unfinished(backup)[0] is Kind.OTHER:
+    if (
+        backup.state is BackupState.UNFINISHED
+        and what_is_unfinished(backup)[0] is DirectoryKind.OTHER
+    ):
         raise UsageError(
             f"{catalog.url}: {name} is no backup of bkctl's or br's, and never touched; "
             "remove it by other means"

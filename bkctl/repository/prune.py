@@ -31,7 +31,7 @@ from bkctl.repository.chain import Chains
 from bkctl.repository.dropped_tables import DropHistory
 from bkctl.repository.held import why_held
 from bkctl.repository.presence import find_lacking
-from bkctl.repository.retention import Policy, Verdict, judge
+from bkctl.repository.retention import RetentionPolicy, Verdict, judge
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.base import ObjectInfo, Storage
 
@@ -39,7 +39,7 @@ _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
 _AT_WORK = 600
 
 
-class Kind(str, Enum):
+class DirectoryKind(str, Enum):
     """What a folder is, to prune."""
 
     BACKUP = "backup"
@@ -57,7 +57,7 @@ class Decision(Struct, frozen=True):
     """
 
     backup: BackupSummary
-    kind: Kind
+    kind: DirectoryKind
     is_kept: bool
     reasons: tuple[str, ...]
     objects: int
@@ -83,14 +83,14 @@ class PrunePlan(Struct, frozen=True):
         """What is to go, in the order of removal."""
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
-    def of(self, *kinds: Kind) -> tuple[Decision, ...]:
+    def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
         """The decisions over these kinds."""
         return tuple(decision for decision in self.decisions if decision.kind in kinds)
 
 
 def plan_prune(
     storage: Storage,
-    policy: Policy,
+    policy: RetentionPolicy,
     leftovers_after: int,
     now: float,
     *,
@@ -116,7 +116,7 @@ def plan_prune(
     staying = [
         decision.backup
         for decision in others
-        if decision.kind is Kind.LEFTOVER and decision.is_kept
+        if decision.kind is DirectoryKind.LEFTOVER and decision.is_kept
     ]
     history = DropHistory(storage, catalog.backups)
 
@@ -153,7 +153,7 @@ class Removal(Struct, frozen=True):
     own: tuple[ObjectInfo, ...]
     present: tuple[ObjectInfo, ...]
 
-    def decide(self, backup: BackupSummary, kind: Kind, why: str) -> Decision:
+    def decide(self, backup: BackupSummary, kind: DirectoryKind, why: str) -> Decision:
         """Return the decision to remove `backup`."""
         size = sum(info.size for info in self.own)
         others = max(0, len(self.present) - len(self.own))
@@ -166,9 +166,9 @@ def list_removal(storage: Storage, name: str) -> Removal:
     return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
-def kind_of(backup: BackupSummary) -> Kind:
+def kind_of(backup: BackupSummary) -> DirectoryKind:
     """Classify a directory that has a backupmeta."""
-    return Kind.DAMAGED if backup.state is BackupState.DAMAGED else Kind.BACKUP
+    return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
 
 def _judge_sound(
@@ -219,9 +219,9 @@ def _judge_unfinished(
 ) -> Decision:
     objects = BackupDir(storage, backup.name).list_files()
     kind, is_kept, why = what_is_unfinished(backup)
-    if kind is not Kind.OTHER and store_id is not None and not backup.is_of(store_id):
+    if kind is not DirectoryKind.OTHER and store_id is not None and not backup.is_of(store_id):
         is_kept, why = True, "of another store"
-    elif kind is Kind.LEFTOVER:
+    elif kind is DirectoryKind.LEFTOVER:
         age = now - max((info.modified for info in objects), default=0.0)
         # Runs that take parts do not hold the repository's lock, but give heartbeats in theirs.
         has_parts = any(_PART_LOCK.search(info.name) for info in objects)
@@ -243,13 +243,13 @@ def is_part_at_work(objects: Iterable[ObjectInfo], now: float) -> bool:
     )
 
 
-def what_is_unfinished(backup: BackupSummary) -> tuple[Kind, bool, str]:
+def what_is_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:
     """What a folder without a backupmeta is; whether it stays whatever its age, and why."""
     if backup.claim is None:
-        return Kind.OTHER, True, "no backup of bkctl's or br's; never touched"
+        return DirectoryKind.OTHER, True, "no backup of bkctl's or br's; never touched"
     if backup.claim.is_deleted:
-        return Kind.HALF_DELETED, False, "its deletion was cut off"
-    return Kind.LEFTOVER, True, ""
+        return DirectoryKind.HALF_DELETED, False, "its deletion was cut off"
+    return DirectoryKind.LEFTOVER, True, ""
 
 
 def carry_out(storage: Storage, plan: PrunePlan, check: Callable[[], None]) -> Iterator[Decision]:
@@ -271,5 +271,5 @@ def carry_out(storage: Storage, plan: PrunePlan, check: Callable[[], None]) -> I
     for decision in plan.decisions:
         if decision.backup.state is BackupState.LOG:
             continue  # TiKV is writing there.
-        if decision.is_kept and (decision.kind is not Kind.OTHER or not decision.objects):
+        if decision.is_kept and (decision.kind is not DirectoryKind.OTHER or not decision.objects):
             storage.discard_staging(decision.name)

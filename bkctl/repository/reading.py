@@ -29,8 +29,8 @@ from bkctl.repository.archive.meta import BackupFile, BackupMeta
 from bkctl.repository.archive.names import LATEST, META_NAME
 from bkctl.repository.archive.report import Report
 from bkctl.repository.archive.snapshot import (
+    BackupSnapshot,
     RawSnapshot,
-    Snapshot,
     Version,
     Versions,
     pairs_of_chain,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from bkctl.tidb.schemas import TableInfo
 
 
-class State(str, Enum):
+class KeyState(str, Enum):
     """What a chain says of a key."""
 
     FOUND = "found"
@@ -79,7 +79,7 @@ class Answer(Struct, frozen=True):
     """
 
     key: bytes
-    state: State
+    state: KeyState
     value: bytes | None = None
     backup: str = ""
     commit_ts: int = 0
@@ -141,7 +141,7 @@ class ChainReader:
         meta, where = layer.meta, layer.backup_dir.where
         files = [each if each.cf else replace(each, cf=family_of_file(each)) for each in meta.files]
         if not meta.is_raw_kv:
-            return Snapshot(layer.backup_dir, files, self._cipher)
+            return BackupSnapshot(layer.backup_dir, files, self._cipher)
         if len(families := {each.cf for each in files}) > 1:
             shown = ", ".join(sorted(families))
             raise UsageError(f"{where} has raw pairs of several column families ({shown})")
@@ -160,9 +160,9 @@ class ChainReader:
             elif self.coverage.whole.has(keys):
                 layers = self._usable_layers()
             else:
-                return Answer(raw_key, State.NOT_COVERED, remark=self._why_not(raw_key))
+                return Answer(raw_key, KeyState.NOT_COVERED, remark=self._why_not(raw_key))
             found = version_in_chain(layers, raw_key)
-            return Answer(raw_key, State.NOT_FOUND) if found is None else self._answer(*found)
+            return Answer(raw_key, KeyState.NOT_FOUND) if found is None else self._answer(*found)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Answer]:
         """Yield all keys of [start, end) that are found, in key order; an empty end is infinity.
@@ -217,9 +217,9 @@ class ChainReader:
             return KeySet.of([KeyRange(start, end)]) - self.coverage.whole
 
     def _answer(self, number: int, version: Version) -> Answer:
-        state = State.FOUND
+        state = KeyState.FOUND
         if version.value is None:
-            state = State.EXPIRED if version.has_expired else State.DELETED
+            state = KeyState.EXPIRED if version.has_expired else KeyState.DELETED
         name = self.backups[number]
         return Answer(
             version.key, state, version.value, name, version.commit_ts, expiry=version.expiry

@@ -41,7 +41,7 @@ _MAX_SECONDS = 1 << 36  # fits a TSO
 _AHEAD = 3600  # what clocks may differ by
 
 
-class Policy(Struct, frozen=True):
+class RetentionPolicy(Struct, frozen=True):
     """What to keep; 0 and None are no rule. `within` is in seconds."""
 
     last: int = 0
@@ -54,7 +54,7 @@ class Policy(Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         """Whether there is no rule at all."""
-        return self == Policy()
+        return self == RetentionPolicy()
 
 
 WasDropped = Callable[[ScopedTable, BackupSummary], bool]
@@ -77,7 +77,7 @@ class Verdict(Struct, frozen=True):
         return bool(self.reasons)
 
 
-class Group(Struct, frozen=True):
+class RetentionGroup(Struct, frozen=True):
     """What backups have in common that are judged together; ids are None where unknown."""
 
     mode: str
@@ -91,7 +91,7 @@ class Group(Struct, frozen=True):
     """`cluster` or `selected` for br's backups of tables."""
 
     @classmethod
-    def of(cls, backup: BackupSummary) -> Group:
+    def of(cls, backup: BackupSummary) -> RetentionGroup:
         """A backup's group."""
         facts = backup.facts
         return cls(
@@ -128,7 +128,7 @@ def _reach(backup: BackupSummary) -> int:
 
 def judge(
     chains: Chains,
-    policy: Policy,
+    policy: RetentionPolicy,
     unfinished: Iterable[BackupSummary] = (),
     store_id: int | None = None,
     held: Mapping[str, str] | None = None,
@@ -146,14 +146,14 @@ def judge(
         backup for backup in chains.oldest_first if backup.state is not BackupState.UNFINISHED
     ]
     reasons: dict[str, list[str]] = {}
-    groups: dict[Group, list[BackupSummary]] = {}
+    groups: dict[RetentionGroup, list[BackupSummary]] = {}
     for backup in finished:
         if why := _why_not_judged(chains, backup, store_id, now):
             reasons[backup.name] = [why]
         else:
             if backup.marks.is_pinned:
                 reasons[backup.name] = ["pinned"]
-            groups.setdefault(Group.of(backup), []).append(backup)
+            groups.setdefault(RetentionGroup.of(backup), []).append(backup)
     warnings: dict[str, str] = {}
     for backups in groups.values():
         backups.sort(key=partial(_newness, chains), reverse=True)
@@ -181,7 +181,7 @@ def judge(
 
 
 def _kept_for_tables(
-    newest_first: list[BackupSummary], policy: Policy, was_dropped: WasDropped
+    newest_first: list[BackupSummary], policy: RetentionPolicy, was_dropped: WasDropped
 ) -> Iterator[tuple[BackupSummary, str, str]]:
     """Apply the rules to each scope of br's backups, among the backups that cover that scope.
 
@@ -244,7 +244,7 @@ def _newness(chains: Chains, backup: BackupSummary) -> tuple[object, ...]:
 
 
 def _kept_by_rules(
-    newest_first: list[BackupSummary], policy: Policy, *, keeps_oldest: bool = True
+    newest_first: list[BackupSummary], policy: RetentionPolicy, *, keeps_oldest: bool = True
 ) -> Iterator[tuple[BackupSummary, str]]:
     periods = (
         ("daily", policy.daily, _day),
@@ -257,7 +257,7 @@ def _kept_by_rules(
         for tag in backup.marks.tags:
             if tag in policy.tags:
                 yield backup, f"tagged {tag}"
-    if policy == Policy(tags=policy.tags):
+    if policy == RetentionPolicy(tags=policy.tags):
         yield newest_first[0], "the newest"
     for name, count, period_of in periods:
         kept = _newest_of_periods(newest_first, count, period_of, _reach)

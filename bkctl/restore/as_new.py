@@ -33,12 +33,12 @@ from bkctl.repository.contents import family_of_file
 from bkctl.repository.reading import Answer, ChainReader, open_chain
 from bkctl.restore.cluster import ClusterRequest, loader_for
 from bkctl.restore.new_records import PIECE_BYTES, Change, RecordFile, write_records
-from bkctl.restore.same_tables import Scope, scope_of
+from bkctl.restore.same_tables import OverwriteScope, scope_of
 from bkctl.restore.target_cluster import Layout, Reader, check_layout
 from bkctl.sst.reader import SstReader
 from bkctl.sst.source import FileReader
 from bkctl.storage.url import open_storage
-from bkctl.tikv.deadline import Cause
+from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.locks import LockResolver, OpenLock
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.raw_writes import RawChange, write_raw
@@ -97,7 +97,7 @@ def put_back(
         hold = stack.enter_context(GcHold(LivingCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
             warn(f"the backup is of cluster {chain.newest[1].cluster_id}, not {pd.cluster_id}")
-        run = _Run(request, chain, pd, warn, advance)
+        run = _OverwriteRun(request, chain, pd, warn, advance)
         hold.begin(pd.cluster_id, 0, run.ts)
         commit_ts = run.write() if not dry_run else run.count()
         return AsNewResult(
@@ -129,7 +129,7 @@ def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
         )
 
 
-class _Run:
+class _OverwriteRun:
     """One undo: a chain of backups, and the cluster as it is from `ts` on."""
 
     def __init__(
@@ -154,7 +154,7 @@ class _Run:
         elif what.tables is not None:
             raise UsageError("the backup has raw pairs, and no tables; leave --filter out")
         else:
-            self._scope = Scope(asked & chain.coverage.whole)
+            self._scope = OverwriteScope(asked & chain.coverage.whole)
         self.uncovered = asked - chain.coverage.whole if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
         self.counts = Counts()
@@ -318,7 +318,7 @@ class _Part(Struct, frozen=True):
         """Wait until nothing keeps the keys from being read as of `ts`; ClusterError in the end."""
         deadline = self.pd.deadline(_LOCKS_SECONDS)
         while not self.layout.is_raw and (stays := self.lock_in_the_way(ts)) is not None:
-            deadline.wait(Cause.BUSY, str(stays))
+            deadline.wait(RetryCause.BUSY, str(stays))
 
     def lock_in_the_way(self, ts: int = MAX_TS) -> OpenLock | None:
         """A lock up to `ts` whose transaction is alive; others are ended."""

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import UsageError
 from bkctl.maintain.fetching import FileFetcher, PlannedFile, ReadyFile
-from bkctl.maintain.progress import Advance, Tally
+from bkctl.maintain.progress import Advance, FetchCounter
 from bkctl.maintain.verify.file import Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
@@ -40,7 +40,7 @@ from bkctl.restore.journal import Journal
 from bkctl.restore.loading import Loader
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
 from bkctl.restore.quiet import undisturbed
-from bkctl.restore.read_back import Difference, ReadBack, segments_of
+from bkctl.restore.read_back import RangeDifference, ReadBack, segments_of
 from bkctl.restore.settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.table_ids import TableIds
 from bkctl.restore.target_cluster import (
@@ -122,7 +122,7 @@ class ClusterResult(Struct, frozen=True):
     regions: int = 0
     borders: int = 0
     taken_up: int = 0
-    differences: tuple[Difference, ...] = ()
+    differences: tuple[RangeDifference, ...] = ()
     pairs_read: int | None = None
     seconds: float = 0.0
     settings: SettingsReport | None = None
@@ -144,7 +144,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         with PdClient(request.pd, request.tls) as pd:
-            run = _Run(request, plan, storage, pd, lambda message: None)
+            run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
             with Journal(pd.cluster_id, plan) as journal:
                 run.check(journal)
                 settings = run.restore_settings(dry_run=True)
@@ -171,7 +171,7 @@ def restore_into_cluster(
         if plan.findings:
             return ClusterResult(plan, findings=plan.findings)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
-        run = _Run(request, plan, storage, pd, warn)
+        run = _ClusterRestore(request, plan, storage, pd, warn)
         journal = stack.enter_context(Journal(pd.cluster_id, plan))
         run.check(journal)
         if not request.resume:
@@ -201,7 +201,7 @@ def restore_into_cluster(
         return replace(result, seconds=round(time.monotonic() - begun, 3))
 
 
-class _Run:
+class _ClusterRestore:
     """One restore: a plan, and the cluster it is for."""
 
     def __init__(
@@ -311,7 +311,7 @@ class _Run:
         """Put all files into the cluster that are not there yet; what is wrong with them, if so."""
         request, jobs = self._request, self._request.what.jobs
         loader = loader_for(request, self._stores, self._layout, folder)
-        tally = Tally(len(self._plan.files), self._plan.size, advance)
+        tally = FetchCounter(len(self._plan.files), self._plan.size, advance)
         todo = []
         for planned in self._plan.files:
             if journal.has(planned):
@@ -355,7 +355,7 @@ class _Run:
         chain = open_chain(self._storage, self._plan.chain[-1].name, cipher=what.cipher)
         full = frozenset(each.name for each in self._plan.chain if not each.facts.start_ts)
         compare = ReadBack(self._layout, reader, chain, physical_ms(now) // 1000, full).compare
-        differences: list[Difference] = []
+        differences: list[RangeDifference] = []
         pairs = 0
         with self._pd.threads(what.jobs, "read") as threads:
             for segments in _pieces(segments_of(self._plan.files), _SEGMENTS_AT_ONCE):

@@ -114,7 +114,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         plan = make_restore_plan(request.into.what, storage)
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
-        run = _Run(request, plan, storage, stack, lambda message: None)
+        run = _TableRestore(request, plan, storage, stack, lambda message: None)
         run.check()
         run.estimate()
         return run.result(begun)
@@ -134,7 +134,7 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
         plan = make_restore_plan(request.into.what, storage)
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
-        run = _Run(request, plan, storage, stack, warn)
+        run = _TableRestore(request, plan, storage, stack, warn)
         run.check()
         run.restore(movers)
         return run.result(begun)
@@ -149,7 +149,7 @@ class _Moving(Struct, frozen=True):
     part: MovedPart
 
 
-class _Run:
+class _TableRestore:
     """One restore: the tables that are chosen, and the cluster that they are for."""
 
     def __init__(

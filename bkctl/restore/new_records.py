@@ -68,8 +68,8 @@ class _Piece:
     def __init__(self, folder: Path, number: int, ts: int) -> None:
         self._ts, start_ts = ts, encode_uvarint(ts)
         self._put, self._delete = bytes([PUT]) + start_ts, bytes([DELETE]) + start_ts
-        self._values = _Family(folder / f"{number:06d}_default.sst", DEFAULT)
-        self._writes = _Family(folder / f"{number:06d}_write.sst", WRITE)
+        self._values = _FamilyWriter(folder / f"{number:06d}_default.sst", DEFAULT)
+        self._writes = _FamilyWriter(folder / f"{number:06d}_write.sst", WRITE)
         self.size = 0
 
     def add(self, raw_key: bytes, value: bytes | None) -> None:
@@ -94,7 +94,7 @@ class _Piece:
         self._writes.abandon()
 
 
-class _Family:
+class _FamilyWriter:
     """One file, which is made with its first records."""
 
     def __init__(self, path: Path, family: str) -> None:

@@ -19,7 +19,7 @@ from bkctl.repository.archive.encryption import check_key
 from bkctl.repository.archive.meta import BackupFile, BackupMeta
 from bkctl.repository.archive.names import META_NAME
 from bkctl.repository.archive.report import Report
-from bkctl.repository.archive.snapshot import Snapshot, pairs_of_chain
+from bkctl.repository.archive.snapshot import BackupSnapshot, pairs_of_chain
 from bkctl.repository.archive.table_keys import keys_of_tables, tables_at_end
 from bkctl.repository.catalog import open_backup, read_catalog
 from bkctl.repository.contents import family_of_file
@@ -164,7 +164,7 @@ def _keys_of_tables(
     """The keys of the tables that are asked for, by their names at the chain's end."""
     assert request.tables is not None
     layers = [
-        (Snapshot(each.backup_dir, each.files, request.cipher), keys)
+        (BackupSnapshot(each.backup_dir, each.files, request.cipher), keys)
         for each, keys in zip(described, usable, strict=True)
     ]
     schemas = SchemaReader(partial(pairs_of_chain, layers))

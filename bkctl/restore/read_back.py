@@ -34,7 +34,7 @@ class Sums(Struct):
         self.crc64xor ^= crc64(key + value)
 
 
-class Difference(Struct, frozen=True):
+class RangeDifference(Struct, frozen=True):
     """Raw user keys of which the cluster shows something else than the backup has."""
 
     keys: KeyRange
@@ -42,14 +42,14 @@ class Difference(Struct, frozen=True):
     found: Sums
 
 
-class Segment(Struct, frozen=True):
+class RestoredRange(Struct, frozen=True):
     """Raw user keys, and the files that have some of them, oldest backup first."""
 
     keys: KeyRange
     files: tuple[PlannedFile, ...]
 
 
-def segments_of(files: Sequence[PlannedFile]) -> Iterator[Segment]:
+def segments_of(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
     """The ranges between all borders of files, in order, each with its files; none without any."""
     starts = sorted(files, key=lambda planned: planned.keys.start_key)
     borders = sorted({key for each in files for key in (each.keys.start_key, each.keys.end_key)})
@@ -70,7 +70,7 @@ def segments_of(files: Sequence[PlannedFile]) -> Iterator[Segment]:
             first += 1
         if open_files:
             ordered = sorted(open_files, key=lambda planned: planned.number)
-            yield Segment(KeyRange(start, end), tuple(ordered))
+            yield RestoredRange(KeyRange(start, end), tuple(ordered))
 
 
 class ReadBack(Struct, frozen=True):
@@ -86,16 +86,16 @@ class ReadBack(Struct, frozen=True):
     now: int
     full_backups: frozenset[str]
 
-    def compare(self, segment: Segment) -> tuple[int, Difference | None]:
+    def compare(self, segment: RestoredRange) -> tuple[int, RangeDifference | None]:
         """How many pairs the cluster has, and where that is not as it should be, how so."""
         found = Sums()
         for key, value in self.reader.pairs(segment.keys.start_key, segment.keys.end_key):
             found.add(key, value)
         expected = self._told(segment) or self._counted(segment.keys)
         is_equal = found == expected
-        return found.pairs, None if is_equal else Difference(segment.keys, expected, found)
+        return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
 
-    def _told(self, segment: Segment) -> Sums | None:
+    def _told(self, segment: RestoredRange) -> Sums | None:
         """Return backupmeta's totals if they describe exactly the segment's visible pairs."""
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}

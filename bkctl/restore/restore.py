@@ -20,12 +20,12 @@ from msgspec.structs import replace
 
 from bkctl.maintain.fetching import FileFetcher, How, ReadyFile
 from bkctl.maintain.local_files import FETCHED, FilesAtHand
-from bkctl.maintain.progress import Advance, Tally
+from bkctl.maintain.progress import Advance, FetchCounter
 from bkctl.maintain.verify.file import Finding
 from bkctl.restore.build import Workshop
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
 from bkctl.restore.record import write_record
-from bkctl.restore.target import Target, building, check_target, held_by, publish
+from bkctl.restore.target import TargetDirectory, building, check_target, held_by, publish
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import StorageSpec, open_storage
@@ -91,7 +91,7 @@ def restore(
     return RestoreResult(plan, target.path, findings, tuple(counts.items()), seconds)
 
 
-def _plan(request: RestoreRequest, storage: Storage, target: Target) -> RestorePlan:
+def _plan(request: RestoreRequest, storage: Storage, target: TargetDirectory) -> RestorePlan:
     plan = make_restore_plan(request, storage)
     is_held = not plan.findings and target.has_all_of(held_by(plan, request))
     return replace(plan, is_held=is_held)
@@ -105,7 +105,7 @@ def _fetch(
     request: RestoreRequest,
     plan: RestorePlan,
     storage: Storage,
-    target: Target,
+    target: TargetDirectory,
     folder: Path,
     workshop: Workshop,
     advance: Advance,
@@ -126,7 +126,7 @@ def _fetch(
         rate=request.rate_limit,
         take=bucket.take if bucket else lambda nbytes: None,
     )
-    tally = Tally(len(plan.files), plan.size, advance)
+    tally = FetchCounter(len(plan.files), plan.size, advance)
     try:
         return workshop.look_through(fetcher.fetch_all(plan.files, request.jobs), tally.add)
     finally:

@@ -27,7 +27,7 @@ _KEYSPACE_SIZE = 4
 _LEAVE_OUT = "leave it out with --filter '!{}', or see docs/undo.md"
 
 
-class Scope(Struct, frozen=True):
+class OverwriteScope(Struct, frozen=True):
     """The raw user keys that may be written, and the tables among them, as the cluster has them."""
 
     keys: KeySet
@@ -50,7 +50,7 @@ class Scope(Struct, frozen=True):
 
 def scope_of(
     chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
-) -> Scope:
+) -> OverwriteScope:
     """What of a window a chain of backups can put back into a cluster that `now` reads.
 
     Raises UsageError where that would do harm to a table.
@@ -64,7 +64,7 @@ def scope_of(
                 "the cluster has no TiDB, and the tables are TiDB's; leave --as-new out to "
                 "restore them with their schemas"
             )
-        return Scope(asked & whole)
+        return OverwriteScope(asked & whole)
     others = KeySet(()) if wanted is not None else (asked & whole) - OF_TIDB
     # Tables that the backup was to leave out are no matter; those that it lost some of are.
     known = whole | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
@@ -77,7 +77,7 @@ def scope_of(
     for table in then:
         _check_whole(table, asked, whole)
     keys = KeySet.of(chained.from_iterable(_keys_of(table).ranges for table in then)) & asked
-    return Scope(others | keys, tuple(tables))
+    return OverwriteScope(others | keys, tuple(tables))
 
 
 def _is_of_tidb(chain: ChainReader) -> bool:

@@ -45,7 +45,7 @@ from bkctl.tikv.transaction import Transaction
 _RULE_GROUPS_PER_REQUEST = 64
 
 
-class Kind(str, Enum):
+class SettingKind(str, Enum):
     """The kinds of settings, by their names in JSON output."""
 
     RESOURCE_GROUP = "resource_group"
@@ -73,7 +73,7 @@ class Setting(Struct, frozen=True):
     `sql` puts the setting into force if bkctl has not, and `reason` says why bkctl has not.
     """
 
-    kind: Kind
+    kind: SettingKind
     name: str
     status: Status
     reason: str = ""
@@ -86,7 +86,7 @@ class SettingsReport(Struct, frozen=True):
     settings: tuple[Setting, ...]
     problems: tuple[str, ...]
 
-    def select(self, status: Status, kind: Kind | None = None) -> list[Setting]:
+    def select(self, status: Status, kind: SettingKind | None = None) -> list[Setting]:
         """Return the settings with this status, of one kind or of all."""
         return [
             each for each in self.settings if each.status is status and kind in (None, each.kind)
@@ -132,15 +132,15 @@ class SettingsRestore:
                     for use in uses
                 ]
         for kind, listed in (
-            (Kind.TIFLASH_REPLICA, found.tiflash_replicas),
-            (Kind.TABLE_ATTRIBUTES, found.attributes),
-            (Kind.AUTO_INCREMENT, found.auto_increments),
+            (SettingKind.TIFLASH_REPLICA, found.tiflash_replicas),
+            (SettingKind.TABLE_ATTRIBUTES, found.attributes),
+            (SettingKind.AUTO_INCREMENT, found.auto_increments),
         ):
             settings += [Setting(kind, each.name, Status.MANUAL, sql=each.sql) for each in listed]
         settings += [
-            Setting(Kind.TTL, table.name, Status.DISABLED, sql=(table.enable_statement,))
+            Setting(SettingKind.TTL, table.name, Status.DISABLED, sql=(table.enable_statement,))
             if self._disables_ttl
-            else Setting(Kind.TTL, table.name, Status.ENABLED)
+            else Setting(SettingKind.TTL, table.name, Status.ENABLED)
             for table in found.ttl_tables
         ]
         return SettingsReport(tuple(settings), tuple(problems))
@@ -183,7 +183,7 @@ class SettingsRestore:
             transaction.roll_back()  # This does nothing after a commit.
 
     def _restore_group(self, group: ResourceGroup, dry_run: bool) -> Setting:
-        setting = Setting(Kind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
+        setting = Setting(SettingKind.RESOURCE_GROUP, group.name.text, Status.PLANNED)
         if dry_run:
             return setting
         try:
@@ -197,7 +197,7 @@ class SettingsRestore:
     ) -> Setting:
         def by_sql(status: Status, reason: str) -> Setting:
             sql = (policy.alter_statement(),)
-            return Setting(Kind.PLACEMENT_POLICY, policy.name.text, status, reason, sql)
+            return Setting(SettingKind.PLACEMENT_POLICY, policy.name.text, status, reason, sql)
 
         try:
             rules = derive_rules(policy)
@@ -215,7 +215,7 @@ class SettingsRestore:
         except UsageError as e:
             return by_sql(Status.FAILED, str(e))
         status = Status.PLANNED if dry_run else Status.RESTORED
-        return Setting(Kind.PLACEMENT_POLICY, policy.name.text, status)
+        return Setting(SettingKind.PLACEMENT_POLICY, policy.name.text, status)
 
     def _find_obstacle(self, rules: Sequence[Rule]) -> str:
         """Return why PD would reject these rules and what to do about it, or an empty string."""

@@ -63,7 +63,7 @@ class SliceFailed(Struct, frozen=True):
     is_damage: bool
 
 
-class _Opened:
+class _OpenedChain:
     """The backup that was asked for last, and the parts of its tables by their new ids."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class _Opened:
         return self._parts[job.new.id][job.part]
 
 
-_opened = _Opened()
+_opened = _OpenedChain()
 
 
 def make_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:

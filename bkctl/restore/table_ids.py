@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 from bkctl.errors import ClusterError, UsageError
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.layout import FULL
-from bkctl.repository.archive.snapshot import Snapshot
+from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.coverage import link_of
 from bkctl.repository.summary import BackupSummary
@@ -63,7 +63,7 @@ class TableIds(Struct, frozen=True):
         backups = []
         for backup in plan.chain:
             backup_dir = open_backup(storage, backup.name)
-            backups.append(Snapshot(backup_dir, backup_dir.read_meta().files, cipher))
+            backups.append(BackupSnapshot(backup_dir, backup_dir.read_meta().files, cipher))
         wanted = KeySet.of(planned.keys for planned in plan.files)
         counted_at = tuple(
             version.commit_ts
@@ -143,7 +143,7 @@ def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
     return oldest.facts.layout != FULL and covered.has(_COUNTER_ALONE)
 
 
-def _has_any(backup: Snapshot, keys: KeySet) -> bool:
+def _has_any(backup: BackupSnapshot, keys: KeySet) -> bool:
     versions = (backup.versions(*astuple(each), ahead=False) for each in keys.ranges)
     return any(next(found, None) is not None for found in versions)
 

@@ -26,7 +26,7 @@ from bkctl.restore.record import Held, HeldBackup, RestoredDirectory, is_restore
 _TEMPORARY = ".bkctl-tmp-"
 
 
-class Target(Struct, frozen=True):
+class TargetDirectory(Struct, frozen=True):
     """Where the store is to be: `path` is real, and new or empty unless there is an `older` one."""
 
     path: Path
@@ -53,7 +53,7 @@ class Target(Struct, frozen=True):
         return held.backups == wanted.backups
 
 
-def check_target(request: RestoreRequest, local_root: Path | None) -> Target:
+def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDirectory:
     """Look at what is at `request.target`; UsageError unless the store can be put there."""
     path = Path(os.path.realpath(request.target))
     older: RestoredDirectory | None = None
@@ -72,7 +72,7 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> Target:
         raise UsageError(f"{path} is a mount point; give a directory below it with --to")
     if local_root is not None and path.is_relative_to(os.path.realpath(local_root)):
         raise UsageError(f"{path} lies in the repository itself; give another --to")
-    return Target(path, older)
+    return TargetDirectory(path, older)
 
 
 def held_by(plan: RestorePlan, request: RestoreRequest) -> Held:
@@ -82,7 +82,7 @@ def held_by(plan: RestorePlan, request: RestoreRequest) -> Held:
 
 
 @contextmanager
-def building(target: Target, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
+def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
     """A folder beside the target, gone at the end; so are parents made for it, on failure.
 
     What was fetched stays, unless the block has closed the folder, and is in the next one for the
@@ -115,7 +115,7 @@ def building(target: Target, notify: Callable[[str], None]) -> Iterator[PrivateF
                     path.rmdir()
 
 
-def publish(db_dir: Path, target: Target) -> None:
+def publish(db_dir: Path, target: TargetDirectory) -> None:
     """Put the finished store where it belongs, in one step; an older one is in its place then.
 
     Raises StorageError where something else is there by now, or was written to it: that stays.

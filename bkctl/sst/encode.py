@@ -24,7 +24,7 @@ _U32_SIZE = 4
 _HEADER_SIZE = 4
 
 
-class Blocks(Struct):
+class EncodedBlocks(Struct):
     """Plain blocks in one buffer: block `i` is `data[bounds[i] : bounds[i + 1]]`.
 
     `last_rows[i]` is the number of the last record in it.
@@ -41,7 +41,7 @@ def encode_blocks(
     block_size: int,
     breaks: I64 | None = None,
     spare: int = 0,
-) -> Blocks:
+) -> EncodedBlocks:
     """Lay records, at least one, out in blocks of about `block_size` bytes.
 
     Their values come in pieces, one behind the other, which are copied to their places at once.
@@ -79,7 +79,7 @@ def encode_blocks(
         put(data, at[: len(piece)], piece)
         at = at[len(piece) :]
     _put_restarts(data, starts, restarts, firsts, bounds, footers)
-    return Blocks(data, bounds.tolist(), firsts + counts - 1)
+    return EncodedBlocks(data, bounds.tolist(), firsts + counts - 1)
 
 
 def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:

@@ -21,7 +21,7 @@ from bkctl.sst.table import meta_block
 _EXTENSIBLE = range(1, 6)
 
 
-class Ending(Struct, frozen=True):
+class FileTail(Struct, frozen=True):
     """What a file has from `offset` on, in place of what is there."""
 
     offset: int
@@ -33,7 +33,7 @@ def is_extensible(sst: SstReader) -> bool:
     return sst.footer.format_version in _EXTENSIBLE
 
 
-def ending_with(sst: SstReader, noted: Mapping[str, bytes]) -> Ending:
+def ending_with(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
     """The end that gives a file more properties; CorruptionError where the file is damaged."""
     footer = sst.footer
     index = footer.index
@@ -53,4 +53,4 @@ def ending_with(sst: SstReader, noted: Mapping[str, bytes]) -> Ending:
     blocks = {**sst.meta_blocks, PROPERTIES: properties}
     metaindex = add({name: encode_handle(handle) for name, handle in blocks.items()})
     content += encode_footer(footer.format_version, footer.checksum_type, metaindex, index)
-    return Ending(footer.offset, content)
+    return FileTail(footer.offset, content)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bkctl.sst.reader import SstReader
-from bkctl.sst.source import RandomReader
+from bkctl.sst.source import SstSource
 from bkctl.sst.writer import Compression, FinishedSst, SstWriter
 
 _BATCH_RECORDS = 1024
@@ -24,7 +24,7 @@ _CODECS = {
 
 
 def write_window(
-    reader: RandomReader,
+    reader: SstSource,
     name: str,
     path: Path,
     lower: bytes,

@@ -38,9 +38,9 @@ from bkctl.sst.index import TWO_LEVEL, WITH_FIRST_KEY, IndexEntry, IndexShape, i
 from bkctl.sst.packed_blocks import PackedBlocks
 from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.properties import TableProperties, parse_properties, without_global_seqno
-from bkctl.sst.source import CachedReader, FileReader, RandomReader
+from bkctl.sst.source import CachedReader, FileReader, SstSource
 
-__all__ = ["FileReader", "RandomReader", "SstReader", "TableProperties"]
+__all__ = ["FileReader", "SstReader", "SstSource", "TableProperties"]
 
 PROPERTIES = "rocksdb.properties"
 INDEX = "rocksdb.index"
@@ -62,7 +62,7 @@ class SstReader:
     time. `reader` stays the caller's to close.
     """
 
-    def __init__(self, reader: RandomReader, name: str, *, ingested: bool = False) -> None:
+    def __init__(self, reader: SstSource, name: str, *, ingested: bool = False) -> None:
         """Read and check the footer; raises CorruptionError if the file is no sound SST file.
 
         `ingested` accepts a global sequence number that a store wrote into the file when it took

@@ -17,7 +17,7 @@ from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import ByteStrings
 
 
-class Rows(Struct):
+class BlockRows(Struct):
     """Records to be written: keys and values."""
 
     keys: ByteStrings
@@ -26,16 +26,16 @@ class Rows(Struct):
     def __len__(self) -> int:
         return len(self.keys)
 
-    def slice(self, start: int, stop: int) -> Rows:
+    def slice(self, start: int, stop: int) -> BlockRows:
         """Records `[start, stop)`."""
-        return Rows(self.keys.slice(start, stop), self.values.slice(start, stop))
+        return BlockRows(self.keys.slice(start, stop), self.values.slice(start, stop))
 
 
 Whole = tuple[int, int, bytes, StoredBlock]
 """A block with all its records, `[first, stop)` of those of all pieces, and the last one's key."""
 
 
-def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
+def whole_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
     """The blocks made with `codec` that are whole, and where the one begins that may become so.
 
     Without such a one that is behind the last record.
@@ -66,9 +66,9 @@ def whole_blocks(pieces: Sequence[Rows], codec: str) -> tuple[list[Whole], int]:
     return found, start if begun is None else begun[1]
 
 
-def from_row(pieces: Sequence[Rows], row: int) -> list[Rows]:
+def from_row(pieces: Sequence[BlockRows], row: int) -> list[BlockRows]:
     """The records from `row` of all pieces on."""
-    kept: list[Rows] = []
+    kept: list[BlockRows] = []
     start = sum(map(len, pieces))
     for piece in reversed(pieces):
         if start <= row:

@@ -31,7 +31,7 @@ from bkctl.sst.format import BlockHandle
 from bkctl.sst.index import IndexEntry
 from bkctl.sst.reader import SstReader
 from bkctl.sst.soundness import sound_index
-from bkctl.sst.source import RandomReader
+from bkctl.sst.source import SstSource
 
 _PLAIN_BYTES = 4 << 20
 _PIECE = 1 << 20
@@ -51,7 +51,7 @@ class LostBlock(Struct, frozen=True):
     what: str
 
 
-class Damage(Struct, frozen=True):
+class CorruptBlocks(Struct, frozen=True):
     """What of a file cannot be read: data blocks, in key order, and filters."""
 
     blocks: tuple[LostBlock, ...]
@@ -61,7 +61,7 @@ class Damage(Struct, frozen=True):
         return bool(self.blocks or self.filters)
 
 
-def find_damage(reader: RandomReader, name: str, smallest_key: bytes) -> Damage:
+def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlocks:
     """Read all of a store's file, whose first user key is `smallest_key`.
 
     Raises CorruptionError or StorageError where what describes the data is damaged: then the whole
@@ -77,7 +77,7 @@ def find_damage(reader: RandomReader, name: str, smallest_key: bytes) -> Damage:
             lost += _lost_in(sst, group, before)
             before, group = entry.separator, []
     lost += _lost_in(sst, group, before)
-    return Damage(tuple(lost), tuple(filters))
+    return CorruptBlocks(tuple(lost), tuple(filters))
 
 
 def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator[LostBlock]:
@@ -102,7 +102,7 @@ def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator
 class Patch:
     """Makes what stands for the lost blocks of one file."""
 
-    def __init__(self, reader: RandomReader, name: str) -> None:
+    def __init__(self, reader: SstSource, name: str) -> None:
         """Raises CorruptionError, StorageError."""
         self._reader, self._name = reader, name
         self._footer = SstReader(reader, name, ingested=True).footer
@@ -116,7 +116,7 @@ class Patch:
             raise CorruptionError(f"{lost.what}; and no other block can stand for it")
         return self._with_trailer(content, handle)
 
-    def pieces(self, damage: Damage) -> Iterator[bytes]:
+    def pieces(self, damage: CorruptBlocks) -> Iterator[bytes]:
         """The whole file with what is damaged written over; that is not read.
 
         Raises CorruptionError where other bytes cannot be read, and as `filler`.

@@ -30,7 +30,7 @@ from bkctl.sst.damage import DamageList, FirstDamage
 from bkctl.sst.format import BlockHandle
 from bkctl.sst.index import BINARY_SEARCH, TWO_LEVEL, IndexEntry, IndexShape
 from bkctl.sst.reader import INDEX, PROPERTIES, SstReader
-from bkctl.sst.source import RandomReader
+from bkctl.sst.source import SstSource
 
 # As much as stays in a processor's cache while it is looked at.
 _PLAIN_BYTES = 1 << 20
@@ -66,7 +66,7 @@ EntriesCallback = Callable[[int, list[bytes], list[bytes]], None]
 
 
 def check_sound(
-    reader: RandomReader, name: str, advance: Callable[[int], None] = lambda size: None
+    reader: SstSource, name: str, advance: Callable[[int], None] = lambda size: None
 ) -> None:
     """Raise CorruptionError, which names the file and the place, for what RocksDB would trip over.
 
@@ -77,12 +77,12 @@ def check_sound(
     SstCheck(SstReader(reader, name), FirstDamage(name), advance=advance).check()
 
 
-def check_ends(reader: RandomReader, name: str) -> None:
+def check_ends(reader: SstSource, name: str) -> None:
     """Check what taking a file in reads: of the data only the first and the last block."""
     SstCheck(SstReader(reader, name), FirstDamage(name)).check_ends()
 
 
-def check_outline(reader: RandomReader, name: str) -> None:
+def check_outline(reader: SstSource, name: str) -> None:
     """Check all but the data, of any store's file, whatever records it holds."""
     for _ in sound_index(SstReader(reader, name, ingested=True)):
         pass

@@ -10,7 +10,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.process.shortage import reason_of
 
 
-class RandomReader(Protocol):
+class SstSource(Protocol):
     """A file of known size whose bytes can be read anywhere."""
 
     @property
@@ -81,7 +81,7 @@ class CachedReader:
     TAIL = 64 << 10
     AHEAD = 1 << 20
 
-    def __init__(self, reader: RandomReader) -> None:
+    def __init__(self, reader: SstSource) -> None:
         """Read the tail of `reader`."""
         self._reader = reader
         self.size = reader.size

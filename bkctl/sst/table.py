@@ -30,7 +30,7 @@ from bkctl.sst.compressors import compressor
 from bkctl.sst.encode import encode_blocks, encode_index
 from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
 from bkctl.sst.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
-from bkctl.sst.reuse import Rows, from_row, whole_blocks
+from bkctl.sst.reuse import BlockRows, from_row, whole_blocks
 
 FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
@@ -62,7 +62,7 @@ class TableBuilder:
         self._written: list[Piece] = []
         self._type, self._compress = compressor(codec, level)
         self._reused_codec = reused_codec
-        self._pending: list[Rows] = []
+        self._pending: list[BlockRows] = []
         self._pending_bytes = 0
         self.last_key: bytes | None = None
         self._offset = 0
@@ -91,7 +91,7 @@ class TableBuilder:
         self._entries += len(keys)
         self._key_bytes += key_bytes + TRAILER_SIZE * len(keys)
         self._value_bytes += value_bytes
-        self._pending.append(Rows(keys, values))
+        self._pending.append(BlockRows(keys, values))
         self._pending_bytes += key_bytes + value_bytes
         if self._pending_bytes >= _FLUSH_BYTES:
             self._flush()
@@ -150,7 +150,7 @@ class TableBuilder:
         self._offset += sum(map(len, written))
         self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
 
-    def _made(self, pieces: Sequence[Rows], index: I64) -> Iterator[_Placed]:
+    def _made(self, pieces: Sequence[BlockRows], index: I64) -> Iterator[_Placed]:
         """Blocks of the records at ascending positions, each of records that follow each other."""
         breaks = None
         if len(index) < sum(map(len, pieces)):
@@ -269,14 +269,14 @@ def _stretches(blocks: Iterable[StoredBlock]) -> list[Piece]:
     return pieces if buffer is None else [*pieces, buffer[start:stop]]
 
 
-def _taken(pieces: Iterable[Rows], index: I64) -> list[Rows]:
+def _taken(pieces: Iterable[BlockRows], index: I64) -> list[BlockRows]:
     """The records at the given ascending positions among those of all pieces, by pieces."""
     taken, start = [], 0
     for piece in pieces:
         first, stop = np.searchsorted(index, (start, start + len(piece)))
         if first < stop:
             own = index[first:stop] - start
-            taken.append(Rows(piece.keys.thinned(own), piece.values.take(own)))
+            taken.append(BlockRows(piece.keys.thinned(own), piece.values.take(own)))
         start += len(piece)
     return taken
 

@@ -66,7 +66,7 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
     return suffixes
 
 
-class Chosen(Struct):
+class SelectedEntries(Struct):
     """Chosen records in order: their keys, `width` bytes each, and where matrices have the rest.
 
     `shared` is what each has in common with the one before, or less.
@@ -77,7 +77,7 @@ class Chosen(Struct):
     shared: Numbers
 
 
-def unfold_all(data: U8, entries: Entries, width: int) -> Chosen:
+def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
     """Unfold the keys of all entries, `width` bytes at most."""
     steps, runs = entries.shared.shape
     # Fetched in the order in which they lie: the processor foresees that.
@@ -85,10 +85,10 @@ def unfold_all(data: U8, entries: Entries, width: int) -> Chosen:
     keys = fetched.view(np.uint8).reshape(-1, width)
     _unfold(keys, entries.shared.ravel(), range(0, steps * runs, runs), [runs] * steps)
     cells = entries.cells()
-    return Chosen(keys.take(cells, axis=0).ravel(), cells, entries.shared.take(cells))
+    return SelectedEntries(keys.take(cells, axis=0).ravel(), cells, entries.shared.take(cells))
 
 
-def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Chosen:
+def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> SelectedEntries:
     """Unfold the keys of chosen entries, `width` bytes at most."""
     needed = _needed(entries.shared, chosen)
     steps, runs = needed.shape
@@ -110,12 +110,14 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Chose
     _unfold(keys, shared, firsts.tolist(), sizes.tolist())
     index = np.flatnonzero(np.take(chosen, cells))
     if not len(index):
-        return Chosen(np.empty(0, np.uint8), index, index)
+        return SelectedEntries(np.empty(0, np.uint8), index, index)
     slots = slots[index]
     # What all between two of them have in common, they have, too.
     behind = np.concatenate(([0], index[:-1] + 1))
     common = np.minimum.reduceat(np.take(entries.shared, cells[: index[-1] + 1]), behind)
-    return Chosen(keys.view(f"V{width}").ravel()[slots].view(np.uint8), cells[index], common)
+    return SelectedEntries(
+        keys.view(f"V{width}").ravel()[slots].view(np.uint8), cells[index], common
+    )
 
 
 def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:

@@ -17,11 +17,11 @@ from bkctl.sst.damage import Damage, DamageList
 from bkctl.sst.format import FOOTER_SIZE
 from bkctl.sst.reader import SstReader
 from bkctl.sst.soundness import USER_KEY_FORMAT, EntriesCallback, SstCheck
-from bkctl.sst.source import RandomReader
+from bkctl.sst.source import SstSource
 
 
 def verify_sst(
-    reader: RandomReader, name: str, on_entries: EntriesCallback | None = None
+    reader: SstSource, name: str, on_entries: EntriesCallback | None = None
 ) -> list[Damage]:
     """Read all of an SST file and return what is wrong with it; an empty list if nothing is.
 

@@ -43,7 +43,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.storage.azblob_client import open_container
 from bkctl.storage.azblob_upload import BlockUpload
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
+from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
 from bkctl.storage.cloud_options import check_options
 from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
 from bkctl.storage.retention import COMPLIANCE, KEPT, Retention
@@ -122,7 +122,9 @@ class AzureStorage(CloudStorage):
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
             return Stored(found.size, modified, found.etag, crc, kept_until(found))
 
-    def _pages(self, prefix: str, folder: str, start: str, delimiter: str = "") -> Iterator[Page]:
+    def _pages(
+        self, prefix: str, folder: str, start: str, delimiter: str = ""
+    ) -> Iterator[ListingPage]:
         last, token = self._cut.pop(folder, ("", ""))
         if not start or start != last or delimiter:
             # The service cannot begin at a name: what comes before `start` is left out later.
@@ -153,13 +155,13 @@ class AzureStorage(CloudStorage):
                 last = key
             yield page
 
-    def _sorted(self, prefix: str, page: Page, others: Iterator[Any]) -> Page:
+    def _sorted(self, prefix: str, page: ListingPage, others: Iterator[Any]) -> ListingPage:
         """The rest of a listing in the order of names, as a tree's comes folder by folder."""
         objects = list(page.objects)
         with self.reporting(prefix, "cannot be listed"):
             for items in others:
                 objects += _page_of(items).objects
-        return Page(tuple(sorted(objects, key=itemgetter(0))))
+        return ListingPage(tuple(sorted(objects, key=itemgetter(0))))
 
     def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
         blob = self._client.get_blob_client(self._key(name))
@@ -383,7 +385,7 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
     return {"encryption_scope": scope} if scope else {}
 
 
-def _page_of(items: Iterable[Any]) -> Page:
+def _page_of(items: Iterable[Any]) -> ListingPage:
     """What was listed; folders, too, are prefixes of others."""
     objects: list[tuple[str, Stored]] = []
     prefixes: list[str] = []
@@ -394,7 +396,7 @@ def _page_of(items: Iterable[Any]) -> Page:
             modified = item.last_modified.timestamp()
             stored = Stored(item.size, modified, item.etag, kept_until=kept_until(item))
             objects.append((item.name, stored))
-    return Page(tuple(objects), tuple(prefixes))
+    return ListingPage(tuple(objects), tuple(prefixes))
 
 
 def _is_folder(blob: Any) -> bool:

@@ -26,7 +26,7 @@ from bkctl.storage.file_part import FilePart
 _WHAT = "cannot be uploaded"
 
 
-class Owner(Protocol):
+class AzureUploadTarget(Protocol):
     """What an upload needs of the storage it belongs to."""
 
     @property
@@ -46,7 +46,7 @@ class Owner(Protocol):
 class BlockUpload:
     """One blob on its way to Azure, block by block."""
 
-    def __init__(self, owner: Owner, blob: BlobClient, name: str) -> None:
+    def __init__(self, owner: AzureUploadTarget, blob: BlobClient, name: str) -> None:
         self._owner, self._blob, self._name = owner, blob, name
         # Blocks of one name share their ids, so two uploads must not meet in any.
         self._id = uuid.uuid4().hex

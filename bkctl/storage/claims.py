@@ -26,7 +26,7 @@ _OLD_SECONDS = 600.0
 _MOST_SECONDS = 60.0
 
 
-class Marks(Protocol):
+class ClaimObjects(Protocol):
     """What claims are made with; names are those of the storage, hidden ones as well."""
 
     @property
@@ -45,7 +45,7 @@ class Marks(Protocol):
 
 @contextmanager
 def alone_with(
-    marks: Marks, name: str, clock: Callable[[], float] = time.monotonic
+    marks: ClaimObjects, name: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[Callable[[], None]]:
     """Within the block nobody else writes this name who claims it, too.
 

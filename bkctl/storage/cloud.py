@@ -32,7 +32,7 @@ from bkctl.storage.base import (
     not_found,
 )
 from bkctl.storage.cloud_options import chunk_size_option
-from bkctl.storage.cloud_upload import Identity, Unfinished
+from bkctl.storage.cloud_upload import Identity, UnfinishedUpload
 from bkctl.storage.cloud_upload import Upload as Upload
 from bkctl.storage.cloud_upload import UploadLostError as UploadLostError
 from bkctl.storage.file_part import FilePart
@@ -48,7 +48,7 @@ _FEW = 3
 DELETED_TOGETHER = "cannot be deleted, nor what goes with it"
 
 
-class Page(Struct, frozen=True):
+class ListingPage(Struct, frozen=True):
     """One page of a listing: objects by key, and common beginnings of keys up to a delimiter."""
 
     objects: tuple[tuple[str, Stored], ...]
@@ -73,7 +73,7 @@ class CloudStorage(Storage):
         self._is_checked = False
         self._deletes_many = True
         # One thread at a time saves a file under one name, so each entry has one user.
-        self._uploads: dict[str, Unfinished] = {}
+        self._uploads: dict[str, UnfinishedUpload] = {}
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._url!r})"
@@ -236,14 +236,14 @@ class CloudStorage(Storage):
             raise
         self._uploads.pop(name, None)
 
-    def _taken_up(self, name: str, identity: Identity) -> Unfinished:
+    def _taken_up(self, name: str, identity: Identity) -> UnfinishedUpload:
         """Give what an earlier call for the same file has left, or a new beginning."""
         unfinished = self._uploads.get(name)
         if unfinished is not None and unfinished.identity != identity:
             self._forget(name)
             unfinished = None
         if unfinished is None:
-            unfinished = self._uploads[name] = Unfinished(identity)
+            unfinished = self._uploads[name] = UnfinishedUpload(identity)
         return unfinished
 
     def _forget(self, name: str) -> None:
@@ -311,7 +311,9 @@ class CloudStorage(Storage):
         """Look up an object."""
 
     @abstractmethod
-    def _pages(self, prefix: str, folder: str, start: str, delimiter: str = "") -> Iterator[Page]:
+    def _pages(
+        self, prefix: str, folder: str, start: str, delimiter: str = ""
+    ) -> Iterator[ListingPage]:
         """List the keys beginning with `folder` from `start` on, in order; `prefix` is for errors.
 
         `start` itself may be among them or not.
@@ -406,7 +408,7 @@ class Stored(Struct, frozen=True):
     kept_until: float = 0.0
 
 
-class Versions(Protocol):
+class VersionedObjects(Protocol):
     """What a reader needs of its storage."""
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
@@ -420,7 +422,9 @@ class CloudReader(RandomReader):
     the checksums of the format that is read must do.
     """
 
-    def __init__(self, storage: Versions, name: str, stored: Stored, end: bytes = b"") -> None:
+    def __init__(
+        self, storage: VersionedObjects, name: str, stored: Stored, end: bytes = b""
+    ) -> None:
         self._storage, self._name, self._stored = storage, name, stored
         self._end, self._end_at = end, stored.size - len(end)
 

@@ -50,7 +50,7 @@ class UploadLostError(TransientError):
     """The service no longer knows, or damaged, an upload: it must begin anew."""
 
 
-class Unfinished(Struct):
+class UnfinishedUpload(Struct):
     """An upload between calls; `furthest` is the largest offset that was ever reached."""
 
     identity: Identity

@@ -36,7 +36,7 @@ from google.cloud.storage.exceptions import DataCorruption
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
+from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
 from bkctl.storage.cloud_options import ca_option, check_options, endpoint_option, timeouts_option
 from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
 from bkctl.storage.gcs_client import (
@@ -115,7 +115,9 @@ class GcsStorage(CloudStorage):
                 return None
             return _stored(blob)
 
-    def _pages(self, prefix: str, folder: str, start: str, delimiter: str = "") -> Iterator[Page]:
+    def _pages(
+        self, prefix: str, folder: str, start: str, delimiter: str = ""
+    ) -> Iterator[ListingPage]:
         with self._reporting(prefix, "cannot be listed"):
             listing = self._client.list_blobs(
                 self._bucket,
@@ -128,7 +130,7 @@ class GcsStorage(CloudStorage):
             for page in listing.pages:
                 objects = tuple((str(blob.name), _stored(blob)) for blob in page)
                 # The client gathers the prefixes of all pages so far.
-                yield Page(objects, tuple(str(key) for key in listing.prefixes))
+                yield ListingPage(objects, tuple(str(key) for key in listing.prefixes))
 
     def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
         with self._reporting(name, "cannot be read"):

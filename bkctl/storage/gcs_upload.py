@@ -47,7 +47,7 @@ class Session:
     timeout: tuple[float, float]
 
 
-class Owner(Protocol):
+class GcsUploadTarget(Protocol):
     """What an upload needs of the storage it belongs to."""
 
     @property
@@ -72,7 +72,7 @@ class Owner(Protocol):
 class SessionUpload:
     """A resumable upload. `crc` is always that of the first `offset` bytes of the file."""
 
-    def __init__(self, owner: Owner, session: Session, name: str, size: int) -> None:
+    def __init__(self, owner: GcsUploadTarget, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size
         self._offset = self._crc = 0
         self._stored: Stored | None = None

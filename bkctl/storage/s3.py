@@ -29,7 +29,7 @@ from bkctl.storage.base import (
     not_found,
 )
 from bkctl.storage.claims import alone_with
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, Page, Stored, Upload
+from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
 from bkctl.storage.failures import damaged
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.retention import COMPLIANCE
@@ -162,7 +162,9 @@ class S3Storage(CloudStorage):
         if status_of(error) in (400, 401, 403):
             self.client.get_object(Bucket=self._bucket, Key=key, Range="bytes=0-0")["Body"].close()
 
-    def _pages(self, prefix: str, folder: str, start: str, delimiter: str = "") -> Iterator[Page]:
+    def _pages(
+        self, prefix: str, folder: str, start: str, delimiter: str = ""
+    ) -> Iterator[ListingPage]:
         arguments: dict[str, Any] = {"Bucket": self._bucket, "Prefix": folder}
         if start:
             arguments["StartAfter"] = start
@@ -171,7 +173,7 @@ class S3Storage(CloudStorage):
         while True:
             with self.reporting(prefix, "cannot be listed"):
                 found = self.client.list_objects_v2(**arguments)
-                page = Page(
+                page = ListingPage(
                     tuple(
                         (
                             entry["Key"],

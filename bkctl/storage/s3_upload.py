@@ -33,7 +33,7 @@ MIN_PART_SIZE = 5 << 20
 _WHAT = "cannot be uploaded"
 
 
-class Owner(Protocol):
+class S3UploadTarget(Protocol):
     """What an upload needs of the storage it belongs to."""
 
     @property
@@ -64,7 +64,9 @@ class Part(Struct, frozen=True):
 class MultipartUpload:
     """One object on its way to S3, part by part."""
 
-    def __init__(self, owner: Owner, bucket: str, key: str, upload_id: str, name: str) -> None:
+    def __init__(
+        self, owner: S3UploadTarget, bucket: str, key: str, upload_id: str, name: str
+    ) -> None:
         self._owner, self._name = owner, name
         self._place: dict[str, Any] = {"Bucket": bucket, "Key": key, "UploadId": upload_id}
         self._parts: list[Part] = []

@@ -12,7 +12,7 @@ from bkctl.sst.columns import Columns, TooManyError, row_counts
 from bkctl.sst.plain_blocks import PlainBlocks
 from bkctl.sst.unfold import Suffixes
 from bkctl.store.stretches import Stretch, records, sizes_of
-from bkctl.store.tables import Run, Table, Tables
+from bkctl.store.tables import SortedRun, SstTable, Tables
 
 MAX_TRAILER = (1 << 64) - 1
 # Of runs of which less was read, all is decoded together.
@@ -43,13 +43,13 @@ class Cursor:
     """
 
     def __init__(
-        self, tables: Tables, run: Run, lower: bytes, upper: bytes, reused_codec: str
+        self, tables: Tables, run: SortedRun, lower: bytes, upper: bytes, reused_codec: str
     ) -> None:
         self._tables, self._files = tables, run.files
         self._lower, self._upper, self._reused_codec = lower, upper, reused_codec
         # The file at hand, and its blocks: the next to read, to plan, and behind the last.
         self._file = 0
-        self._table: Table | None = None
+        self._table: SstTable | None = None
         self._block = self._planned = self._stop = 0
         self._stored_bytes, self._ratio = 0, _USUAL_RATIO
         self._last: Position | None = None
@@ -107,7 +107,7 @@ class Cursor:
         # Whether it stays open is for `tables` to say.
         self._table = None
 
-    def _read_blocks(self, table: Table, level: int) -> None:
+    def _read_blocks(self, table: SstTable, level: int) -> None:
         # Records that were flushed have sequence numbers: no block of them serves as it is.
         is_flushed = level == 0 and table.sequence is None
         is_reused = self._reused_codec == table.codec and not is_flushed

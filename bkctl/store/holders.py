@@ -17,7 +17,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.store.database import Database
 from bkctl.store.manifest import LiveFile
 from bkctl.store.stretches import UnreadableError, records
-from bkctl.store.tables import Table
+from bkctl.store.tables import SstTable
 
 SIZE = 16
 # Less is read as quickly as it is looked at.
@@ -47,12 +47,12 @@ def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> b
     return blake2b(b"".join(identities), digest_size=SIZE).digest()
 
 
-def _stored_bytes(table: Table, lower: bytes, upper: bytes) -> int:
+def _stored_bytes(table: SstTable, lower: bytes, upper: bytes) -> int:
     first, stop = table.blocks(lower, upper)
     return table.stored_bytes(first, stop) if first < stop else 0
 
 
-def _has_records(table: Table, file: LiveFile, lower: bytes, upper: bytes) -> bool:
+def _has_records(table: SstTable, file: LiveFile, lower: bytes, upper: bytes) -> bool:
     if lower <= file.smallest_key < upper or lower <= file.largest_key < upper:
         return True
     first, stop = table.blocks(lower, upper)

@@ -15,7 +15,7 @@ import numpy as np
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.store.stretches import KIND_BITS, Stretch, records
-from bkctl.store.tables import Run, Tables
+from bkctl.store.tables import SortedRun, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
 
@@ -80,7 +80,7 @@ class Lookup:
 
     def _read(
         self,
-        run: Run,
+        run: SortedRun,
         largest: Sequence[bytes],
         keys: Sequence[bytes],
         wanted: I64,
@@ -129,7 +129,7 @@ class Lookup:
         return stretches, len(keys)
 
 
-def _newest(run: Run) -> int:
+def _newest(run: SortedRun) -> int:
     """No record of a run has a higher sequence number."""
     return max(file.largest_sequence for file in run.files)
 

@@ -135,7 +135,7 @@ class TrackedLog(Struct, frozen=True):
     synced_size: int
 
 
-class Family(Struct, frozen=True):
+class ColumnFamily(Struct, frozen=True):
     """A column family; logs numbered from `log_number` on hold records of it that no file has."""
 
     id: int
@@ -159,7 +159,7 @@ class ManifestState(Struct, frozen=True):
     ingested: frozenset[int] = frozenset()
     tracked_logs: tuple[TrackedLog, ...] = ()
     log_history: LogHistory = LogHistory()
-    family_logs: tuple[Family, ...] = ()
+    family_logs: tuple[ColumnFamily, ...] = ()
     edits: Edits = field(default_factory=Edits)
 
 
@@ -171,7 +171,7 @@ def read_manifest(
     `path` is named in errors. Raises CorruptionError for a record that is damaged or makes no
     sense, TornTailError for one that is cut off at the end of the file unless `torn_tail_ok`.
     """
-    builder = _Builder()
+    builder = _StateBuilder()
     blocks = blocks_of(content) if isinstance(content, bytes) else content
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
@@ -187,7 +187,7 @@ class _Family(Struct):
     files: dict[int, LiveFile] = field(default_factory=dict)
 
 
-class _Builder:
+class _StateBuilder:
     """Applies version edits one after the other."""
 
     def __init__(self) -> None:
@@ -279,7 +279,7 @@ class _Builder:
             ),
             log_history=self._logs.history(before, self._last_sequence),
             family_logs=tuple(
-                Family(number, family.name, family.log_number)
+                ColumnFamily(number, family.name, family.log_number)
                 for number, family in self._families.items()
             ),
             edits=self._edits,

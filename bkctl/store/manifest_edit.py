@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bkctl.codec.log import read_records, write_records
 from bkctl.codec.varint import encode_uvarint
-from bkctl.store.manifest import Family, LiveFile, ManifestState
+from bkctl.store.manifest import ColumnFamily, LiveFile, ManifestState
 
 _FAMILY_ID = encode_uvarint(200)
 _DELETED_FILE = encode_uvarint(6)
@@ -82,7 +82,7 @@ def of_families(state: ManifestState, next_file: int) -> Iterator[bytes]:
     yield from write_records(edits)
 
 
-def _family(family: Family) -> bytes:
+def _family(family: ColumnFamily) -> bytes:
     edit = [_COMPARATOR, _text(_BYTEWISE), _LOG_NUMBER, encode_uvarint(family.log_number)]
     if family.id:
         edit += [_FAMILY_ID, encode_uvarint(family.id), _FAMILY_NAME, _text(family.name.encode())]

@@ -19,7 +19,7 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.blocks import data_entries, kind_name
 from bkctl.sst.damage import located
 from bkctl.store.stretches import KIND_BITS, UnreadableError
-from bkctl.store.tables import Run, Tables
+from bkctl.store.tables import SortedRun, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
 
@@ -75,7 +75,7 @@ class RowScan:
         return ByteStrings.of(keys), StoredValues(ByteStrings.of(values), is_blob)
 
 
-def _records(tables: Tables, run: Run, lower: bytes, upper: bytes) -> Iterator[_Record]:
+def _records(tables: Tables, run: SortedRun, lower: bytes, upper: bytes) -> Iterator[_Record]:
     """A run's records in `[lower, upper)`, in the order of internal keys, which is checked."""
     last: tuple[bytes, int] | None = None
     for file in run.files:

@@ -52,7 +52,7 @@ class Takes(Protocol):
     def take(self, count: int) -> list[tuple[bytes, bytes]]: ...
 
 
-class Records(Protocol):
+class RecordReader(Protocol):
     """A store's records, wherever it is; see `bkctl.store.database.Database`."""
 
     def get(self, family: str, key: bytes) -> bytes | None:

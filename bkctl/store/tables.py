@@ -36,7 +36,7 @@ _GLOBAL_SEQNO_VERSION = 2
 _TAIL_SIZE = 16 << 10
 
 
-class Table:
+class SstTable:
     """One open SST file: its blocks by key.
 
     `sequence` is the sequence number of all its records, None where each has its own.
@@ -167,13 +167,13 @@ def _check_readable(sst: SstReader) -> None:
         raise UnreadableError(f"{sst.name}: holds merge operands")
 
 
-class Run(Struct, frozen=True):
+class SortedRun(Struct, frozen=True):
     """Files of one family whose keys do not overlap, in key order."""
 
     files: tuple[LiveFile, ...]
 
 
-def _apart(files: Iterable[LiveFile]) -> list[Run]:
+def _apart(files: Iterable[LiveFile]) -> list[SortedRun]:
     """As few runs as files come to that may overlap: each goes behind one that ends before it."""
     runs: list[list[LiveFile]] = []
     # By the last key of each run: the one that ends first comes first.
@@ -186,7 +186,7 @@ def _apart(files: Iterable[LiveFile]) -> list[Run]:
         else:
             heapq.heappush(ends, (file.largest_key, len(runs)))
             runs.append([file])
-    return [Run(tuple(run)) for run in runs]
+    return [SortedRun(tuple(run)) for run in runs]
 
 
 class Tables:
@@ -198,8 +198,8 @@ class Tables:
         self._view_files = files
         self._state: ManifestState | None = None
         self._files: dict[str, list[LiveFile]] | None = None
-        self._open: OrderedDict[int, Table] = OrderedDict()
-        self._with_tails: deque[Table] = deque()
+        self._open: OrderedDict[int, SstTable] = OrderedDict()
+        self._with_tails: deque[SstTable] = deque()
         # Those of the open files' indexes.
         self._blocks = 0
 
@@ -228,7 +228,7 @@ class Tables:
                 self._files[file.family].append(file)
         return self._files
 
-    def runs(self, family: str, lower: bytes, upper: bytes) -> list[Run]:
+    def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
         """The family's files with keys in `[lower, upper)`: levels, and what level 0 comes to."""
         levels: dict[int, list[LiveFile]] = {}
         for file in self.files().get(family, []):
@@ -237,14 +237,14 @@ class Tables:
         runs = _apart(levels.pop(0, []))
         for level in levels.values():
             level.sort(key=lambda file: (file.smallest_key, file.largest_key))
-            runs.append(Run(tuple(level)))
+            runs.append(SortedRun(tuple(level)))
         return runs
 
-    def open(self, file: LiveFile) -> Table:
+    def open(self, file: LiveFile) -> SstTable:
         """The file, opened or still open; a later call may close it again."""
         table = self._open.get(file.number)
         if table is None:
-            table = Table(self.view().open(file.name), file)
+            table = SstTable(self.view().open(file.name), file)
             self._open[file.number] = table
             if file.size > CachedReader.TAIL:
                 table.forget_tail()

@@ -75,13 +75,13 @@ class _PolicyReference(Struct, frozen=True):
     id: int
 
 
-class _Definition(Struct, frozen=True):
+class _PartitionSettings(Struct, frozen=True):
     id: int
     policy_ref_info: _PolicyReference | None = None
 
 
 class _Partitioning(Struct, frozen=True):
-    definitions: list[_Definition] | None = None
+    definitions: list[_PartitionSettings] | None = None
 
 
 class _TiFlashReplica(Struct, frozen=True):

@@ -29,7 +29,7 @@ from bkctl.tidb.model import (
     Index,
     Partition,
     PartitionDefinition,
-    Policy,
+    PolicyRef,
     Table,
     TimeToLive,
 )
@@ -390,7 +390,7 @@ def _options(table: Table) -> str:
     return "".join(f" {part}" for part in parts if part)
 
 
-def _placement(policy: Policy | None) -> str:
+def _placement(policy: PolicyRef | None) -> str:
     if policy is None:
         return ""
     return conditional("T![placement]", f"PLACEMENT POLICY={quoted(policy.name.text)}")

@@ -111,7 +111,7 @@ class Index(Struct, frozen=True):
         return any(each is not None for each in kinds)
 
 
-class Policy(Struct, frozen=True):
+class PolicyRef(Struct, frozen=True):
     """A placement policy that is referred to."""
 
     name: Name
@@ -125,7 +125,7 @@ class PartitionDefinition(Struct, frozen=True):
     less_than: list[str] | None = None
     in_values: list[list[str]] | None = None
     comment: str = ""
-    policy: Policy | None = field(name="policy_ref_info", default=None)
+    policy: PolicyRef | None = field(name="policy_ref_info", default=None)
 
 
 class Partition(Struct, frozen=True):
@@ -255,7 +255,7 @@ class Table(Struct, frozen=True):
     sequence: Sequence | None = None
     temp_table_type: int = 0
     cache_table_status: int = 0
-    policy: Policy | None = field(name="policy_ref_info", default=None)
+    policy: PolicyRef | None = field(name="policy_ref_info", default=None)
     tiflash_replica: object = None
     ttl: TimeToLive | None = field(name="ttl_info", default=None)
 

@@ -14,7 +14,7 @@ from enum import Enum
 from bkctl.errors import ClusterError
 
 
-class Cause(Enum):
+class RetryCause(Enum):
     """What went wrong; the value is the first and the longest wait, in seconds."""
 
     MOVED = (0.002, 0.5)
@@ -30,14 +30,14 @@ class Deadline:
         self._end = time.monotonic() + seconds
         self._seconds = seconds
         self._ended = ended or threading.Event()
-        self._tries: dict[Cause, int] = {}
+        self._tries: dict[RetryCause, int] = {}
 
     @property
     def left(self) -> float:
         """The seconds that are left, at least 0."""
         return max(0.0, self._end - time.monotonic())
 
-    def wait(self, cause: Cause, what: str, at_least: float = 0.0) -> None:
+    def wait(self, cause: RetryCause, what: str, at_least: float = 0.0) -> None:
         """Wait before the next try; ClusterError, telling `what` went wrong, if there is no next.
 
         `at_least`, in seconds, is what a server asked for.

@@ -19,9 +19,9 @@ from msgspec import Struct
 from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
-from bkctl.sst.extend import Ending
-from bkctl.tikv.deadline import Cause, Deadline
-from bkctl.tikv.pd import Store, told
+from bkctl.sst.extend import FileTail
+from bkctl.tikv.deadline import Deadline, RetryCause
+from bkctl.tikv.pd import StoreInfo, told
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
 
@@ -44,7 +44,7 @@ class SstPart(Struct, frozen=True):
     """
 
     path: Path
-    ending: Ending
+    ending: FileTail
     family: str
     first_key: bytes
     last_key: bytes
@@ -91,7 +91,7 @@ class Importer:
                 deadline.wait(e.cause, str(e), e.at_least)
                 now = self._stores.region_at(region.start_key)
                 if (now.id, now.epoch) != (region.id, region.epoch):
-                    raise RegionRefusedError(str(e), Cause.MOVED, is_changed=True) from None
+                    raise RegionRefusedError(str(e), RetryCause.MOVED, is_changed=True) from None
                 region = now
 
     def _meta_of(self, region: Region, part: SstPart) -> import_sstpb_pb2.SSTMeta:
@@ -130,7 +130,7 @@ class Importer:
                 return
             what = f"region {meta.region_id}: store {store_id} does not take a file ({problem})"
             is_full = "DiskSpaceNotEnough" in problem or "ResourceNotEnough" in problem
-            cause = Cause.BUSY if is_full else Cause.UNREACHABLE
+            cause = RetryCause.BUSY if is_full else RetryCause.UNREACHABLE
             deadline.wait(cause, what)
         self._stores.forget(store_id)
         raise RegionRefusedError(what, cause, is_changed=True)
@@ -202,12 +202,12 @@ def import_mode(
             warn(f"stores leave import mode by themselves within {MODE_SECONDS // 60} min: {e}")
 
 
-def _importing_stores(stores: StoreClient) -> Sequence[Store]:
+def _importing_stores(stores: StoreClient) -> Sequence[StoreInfo]:
     return [store for store in stores.pd.stores() if store.is_up and not store.is_tiflash]
 
 
 def _switch(
-    stores: StoreClient, store: Store, request: import_service_pb2.SwitchModeRequest
+    stores: StoreClient, store: StoreInfo, request: import_service_pb2.SwitchModeRequest
 ) -> str:
     """Switch a store, in three tries; what went wrong, or nothing."""
     import grpc
@@ -220,6 +220,6 @@ def _switch(
         except grpc.RpcError as e:
             problem = f"store {store.id} does not switch its mode ({told(e)})"
         try:
-            deadline.wait(Cause.UNREACHABLE, problem)
+            deadline.wait(RetryCause.UNREACHABLE, problem)
         except ClusterError as e:
             return f"{e}; it is normal by itself within {MODE_SECONDS // 60} min"

@@ -19,7 +19,7 @@ from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
 from bkctl.security import Tls
 from bkctl.tikv.channels import Channels
-from bkctl.tikv.deadline import Cause, Deadline
+from bkctl.tikv.deadline import Deadline, RetryCause
 from bkctl.tikv.messages import read_region
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class _Answer(Protocol):
 _A = TypeVar("_A", bound=_Answer)
 
 
-class Store(Struct, frozen=True):
+class StoreInfo(Struct, frozen=True):
     """A store of the cluster: `address` serves gRPC, and `status_address`, if any, HTTP.
 
     `import_address` is where it takes files: of a TiFlash another one than where clients read.
@@ -164,7 +164,7 @@ class PdClient:
         timestamp = self._ask(ask).timestamp
         return compose(timestamp.physical, timestamp.logical)
 
-    def stores(self) -> tuple[Store, ...]:
+    def stores(self) -> tuple[StoreInfo, ...]:
         """All stores but those that are gone for good."""
         request = pdpb_pb2.GetAllStoresRequest(header=self._header(), exclude_tombstone_stores=True)
         answer = self._ask(lambda pd, timeout: pd.GetAllStores(request, timeout=timeout))
@@ -181,7 +181,7 @@ class PdClient:
             if answer.HasField("region"):
                 return read_region(answer.region, answer.leader)
             # Between a split and the heartbeats of both halves there may be none.
-            deadline.wait(Cause.MOVED, f"PD knows no region of key {key.hex().upper()}")
+            deadline.wait(RetryCause.MOVED, f"PD knows no region of key {key.hex().upper()}")
 
     def scan_regions(self, start: bytes, end: bytes = b"") -> Iterator[Region]:
         """The regions that touch [start, end), in key order, an empty end being infinity.
@@ -200,7 +200,9 @@ class PdClient:
                 if not key or (end and key >= end):
                     return
             if key == before:
-                deadline.wait(Cause.MOVED, f"PD's regions have a gap at key {key.hex().upper()}")
+                deadline.wait(
+                    RetryCause.MOVED, f"PD's regions have a gap at key {key.hex().upper()}"
+                )
             else:
                 deadline = self.deadline()
 
@@ -283,7 +285,7 @@ class PdClient:
                 if refusals or not answer.header.HasField("error"):
                     return answer
                 problem = f"PD at {leader} refuses: {answer.header.error.message}"
-            deadline.wait(Cause.UNREACHABLE, problem)
+            deadline.wait(RetryCause.UNREACHABLE, problem)
             self._find_leader(deadline)
 
     def _find_leader(self, deadline: Deadline) -> None:
@@ -299,7 +301,7 @@ class PdClient:
                 problems.append(f"{endpoint}: {refused or problem}")
             if is_hopeless:
                 raise ClusterError("; ".join(problems))
-            deadline.wait(Cause.UNREACHABLE, "; ".join(problems))
+            deadline.wait(RetryCause.UNREACHABLE, "; ".join(problems))
 
     def _ask_member(self, endpoint: str, deadline: Deadline) -> str | None:
         import grpc
@@ -337,9 +339,9 @@ def told(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _read_store(store: metapb_pb2.Store) -> Store:
+def _read_store(store: metapb_pb2.Store) -> StoreInfo:
     engines = {label.value for label in store.labels if label.key == "engine"}
-    return Store(
+    return StoreInfo(
         store.id,
         store.address,
         store.peer_address or store.address,

@@ -8,7 +8,7 @@ from typing import Any
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
-from bkctl.tikv.deadline import Cause
+from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.refusals import AnswerTooLargeError
 from bkctl.tikv.tikv import DEADLINE_SECONDS, StoreClient
 
@@ -66,7 +66,7 @@ def _pairs(
             what = _what(problem)
             if not problem.HasField("locked"):
                 raise ClusterError(f"the cluster refuses to read: {what}")
-            deadline.wait(Cause.BUSY, f"a read is held up: {what}")
+            deadline.wait(RetryCause.BUSY, f"a read is held up: {what}")
             continue
         pairs = [(pair.key, pair.value) for pair in found]
         yield from pairs

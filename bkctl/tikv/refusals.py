@@ -8,7 +8,7 @@ from __future__ import annotations
 from bkctl.codec.proto import errorpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
-from bkctl.tikv.deadline import Cause
+from bkctl.tikv.deadline import RetryCause
 
 
 class RegionRefusedError(ClusterError):
@@ -20,7 +20,7 @@ class RegionRefusedError(ClusterError):
     """
 
     def __init__(
-        self, what: str, cause: Cause, *, is_changed: bool = False, at_least: float = 0.0
+        self, what: str, cause: RetryCause, *, is_changed: bool = False, at_least: float = 0.0
     ) -> None:
         super().__init__(what)
         self.cause = cause
@@ -58,14 +58,14 @@ def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> Clust
         reason = error.server_is_busy.reason
         return RegionRefusedError(
             f"{what} ({reason})" if reason else what,
-            Cause.BUSY,
+            RetryCause.BUSY,
             at_least=error.server_is_busy.backoff_ms / 1000,
         )
     if error.HasField("disk_full"):
         stores = ", ".join(map(str, error.disk_full.store_id)) or str(store_id)
-        return RegionRefusedError(f"{where}: the disk of store {stores} is full", Cause.BUSY)
+        return RegionRefusedError(f"{where}: the disk of store {stores} is full", RetryCause.BUSY)
     if error.HasField("raft_entry_too_large"):
         return ClusterError(f"{what}: {error.message}")
     if kind in _WAITING:
-        return RegionRefusedError(what, Cause.BUSY)
-    return RegionRefusedError(what, Cause.MOVED, is_changed=kind in _CHANGED)
+        return RegionRefusedError(what, RetryCause.BUSY)
+    return RegionRefusedError(what, RetryCause.MOVED, is_changed=kind in _CHANGED)

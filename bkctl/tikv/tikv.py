@@ -17,9 +17,9 @@ from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Peer, Region
-from bkctl.tikv.deadline import Cause
+from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.messages import context_of, read_region
-from bkctl.tikv.pd import PdClient, Store, told
+from bkctl.tikv.pd import PdClient, StoreInfo, told
 from bkctl.tikv.refusals import AnswerTooLargeError, RegionRefusedError, refusal_of
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class StoreClient:
         self._api_version = api_version
         self.is_encoded = api_version == API_V2 or not is_raw
         self._regions = RegionCache()
-        self._stores: dict[int, Store] = {}
+        self._stores: dict[int, StoreInfo] = {}
         self._services: dict[tuple[str, str], Services] = {}
         self._lock = threading.Lock()
 
@@ -166,14 +166,14 @@ class StoreClient:
             self._forget(region, peer.store_id)
             if (other := _next_to_ask(region, peer)) is not None:
                 self._regions.add(_led_by(region, other))
-            raise RegionRefusedError(problem, Cause.UNREACHABLE) from None
+            raise RegionRefusedError(problem, RetryCause.UNREACHABLE) from None
         error = _region_error(response)
         if error is None:
             return response
         self._learn(error, region, peer)
         raise refusal_of(error, region, peer.store_id)
 
-    def store(self, store_id: int) -> Store:
+    def store(self, store_id: int) -> StoreInfo:
         """A store by its number, as PD last told of it; ClusterError for one that PD has not."""
         with self._lock:
             found = self._stores.get(store_id)
@@ -183,7 +183,7 @@ class StoreClient:
                 self._stores = stores
             found = stores.get(store_id)
         if found is None:
-            raise RegionRefusedError(f"PD knows no store {store_id}", Cause.UNREACHABLE)
+            raise RegionRefusedError(f"PD knows no store {store_id}", RetryCause.UNREACHABLE)
         return found
 
     def services_of(self, store_id: int) -> Services:
@@ -242,7 +242,7 @@ def _first_to_ask(region: Region) -> Peer:
     """A peer that may know the leader, where PD does not."""
     peers = _voters(region)
     if not peers:
-        raise RegionRefusedError(f"region {region.id} has no leader", Cause.UNREACHABLE)
+        raise RegionRefusedError(f"region {region.id} has no leader", RetryCause.UNREACHABLE)
     return peers[0]
 
 

@@ -20,7 +20,7 @@ from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
 from bkctl.tikv.batches import answers_by_region
-from bkctl.tikv.deadline import Cause
+from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.locks import LockResolver, check_answer
 from bkctl.tikv.tikv import StoreClient
 
@@ -113,7 +113,7 @@ class Transaction:
                         _check_conflict(error)
                     stays = [resolver.end(error.locked) for error in answer.errors]
                     for lock in filter(None, stays):
-                        deadline.wait(Cause.BUSY, str(lock))
+                        deadline.wait(RetryCause.BUSY, str(lock))
             left = refused
 
     def _commit_primary(self, check: Callable[[int], None]) -> int:

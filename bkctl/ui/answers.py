@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
-from bkctl.repository.reading import Answer, State
+from bkctl.repository.reading import Answer, KeyState
 from bkctl.repository.table_rows import Entry
 from bkctl.tidb.model import Bits
 from bkctl.ui.keys import describe_key, shorten_middle
@@ -29,10 +29,10 @@ PAIR_COLUMNS = ("key", "value", "commit_ts", "backup", "table", "row")
 """The names of what `pair_rows` gives."""
 
 _STATES = {
-    State.DELETED: "deleted, says {}",
-    State.EXPIRED: "expired, says {}",
-    State.NOT_FOUND: "not found in {}",
-    State.NOT_COVERED: "nobody knows; it is not covered by {}",
+    KeyState.DELETED: "deleted, says {}",
+    KeyState.EXPIRED: "expired, says {}",
+    KeyState.NOT_FOUND: "not found in {}",
+    KeyState.NOT_COVERED: "nobody knows; it is not covered by {}",
 }
 _LONGEST, _SHORT = 300, 24
 _GAP = 2

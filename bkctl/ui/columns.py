@@ -20,7 +20,7 @@ _SPACE = "  "
 _NO_WIDTHS: Mapping[str, int] = {}
 
 
-class KeyRange(Struct, frozen=True):
+class KeyRangeCell(Struct, frozen=True):
     """Keys [start, end); an empty start is the first key, an empty end infinity."""
 
     start_key: bytes
@@ -34,7 +34,7 @@ class KeyRange(Struct, frozen=True):
         }
 
 
-class Column:
+class TextColumn:
     """A column of a table: a line a row, and for keys a second, dim one; `least` wide or wider."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Column:
 
 
 def print_columns(
-    page: Page, columns: list[Column], notes: Sequence[str] = (), *, has_head: bool = True
+    page: Page, columns: list[TextColumn], notes: Sequence[str] = (), *, has_head: bool = True
 ) -> None:
     """Print rows, below each its note, if it has one; a head before them unless it is there."""
     wide = sum(column.width + len(_SPACE) for column in columns) - len(_SPACE)
@@ -85,15 +85,15 @@ def print_columns(
             page.line(f"{_SPACE}{note}")
 
 
-def key_width(page: Page, others: Sequence[Column]) -> int:
+def key_width(page: Page, others: Sequence[TextColumn]) -> int:
     """How wide each of two key columns may be beside the others."""
     taken = sum(column.width + len(_SPACE) for column in others)
     return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
 
 
 def key_columns(
-    keys: Sequence[KeyRange], width: int, least: Mapping[str, int] = _NO_WIDTHS
-) -> list[Column]:
+    keys: Sequence[KeyRangeCell], width: int, least: Mapping[str, int] = _NO_WIDTHS
+) -> list[TextColumn]:
     """Two columns for the start and end of each range, each at most `width` wide."""
     # Most keys stand twice: where one range ends and the next begins.
     known: dict[bytes, tuple[str, str]] = {}
@@ -111,7 +111,7 @@ def _key_column(
     width: int,
     known: dict[bytes, tuple[str, str]],
     least: Mapping[str, int],
-) -> Column:
+) -> TextColumn:
     """Keys in two lines: readable, and in hexadecimal; each at most `width` columns wide."""
     lines, below = [], []
     for raw_key in raw_keys:
@@ -123,4 +123,4 @@ def _key_column(
             )
         lines.append(both[0] if raw_key else when_empty)
         below.append(both[1])
-    return Column(name, lines, below=below, is_left=True, least=least.get(name, 0))
+    return TextColumn(name, lines, below=below, is_left=True, least=least.get(name, 0))

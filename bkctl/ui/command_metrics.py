@@ -21,7 +21,7 @@ PREFIX = "bkctl_"
 _LAST_SUCCESS = "last_success_"
 
 
-class Family(Struct, frozen=True):
+class MetricFamily(Struct, frozen=True):
     """One metric; a counter's name that does not end in `_total` is TiKV's, and stays as it is."""
 
     name: str
@@ -39,7 +39,7 @@ class Family(Struct, frozen=True):
 class CommandMetrics(Listener):
     """Metrics of one run of a command; `render` gives them once the run has ended."""
 
-    def __init__(self, command: str, families: Sequence[Family]) -> None:
+    def __init__(self, command: str, families: Sequence[MetricFamily]) -> None:
         self.prefix = f"{PREFIX}{command}_"
         self._families = families
         self._names = frozenset(family.name for family in families)
@@ -78,7 +78,7 @@ class CommandMetrics(Listener):
                     usable = {key: usable[key] for key in usable if key[0] != name + part}
         return usable
 
-    def _labels(self, family: Family, before: Samples) -> Iterator[dict[str, str]]:
+    def _labels(self, family: MetricFamily, before: Samples) -> Iterator[dict[str, str]]:
         name = self.prefix + family.name
         for sample, labels in before:
             if sample in (name, f"{name}_count") and {key for key, _ in labels} == {*family.labels}:

@@ -15,7 +15,7 @@ from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.keys import describe_key, shorten_middle
 from bkctl.ui.lines import QuietStream, failure_line
-from bkctl.ui.tally import RangeInWork, Tally
+from bkctl.ui.tally import ProgressCounters, RangeInWork
 
 _REFRESHES_PER_SECOND = 4
 _BAR_WIDTH = 30
@@ -36,7 +36,7 @@ class RichListener(Listener):
         """Draw on `stream`, which the caller has found to be a terminal."""
         file = cast("IO[str]", stream)
         self._console = Console(file=file, force_terminal=True, width=width, highlight=False)
-        self._tally = Tally(clock)
+        self._tally = ProgressCounters(clock)
         self._is_over = False
         self._says_why = says_why
         self._live = Live(

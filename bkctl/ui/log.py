@@ -35,7 +35,7 @@ class LogFormat(str, Enum):
     JSON = "json"
 
 
-class _Current:
+class _CurrentLog:
     """What is in force in this process; `file` is the file's descriptor."""
 
     format = LogFormat.TEXT
@@ -45,7 +45,7 @@ class _Current:
 
 def use(log_format: LogFormat) -> None:
     """Write lines in this format from here on."""
-    _Current.format = log_format
+    _CurrentLog.format = log_format
 
 
 def keep_in(path: Path | None) -> None:
@@ -53,13 +53,13 @@ def keep_in(path: Path | None) -> None:
 
     Raises UsageError if it cannot be written.
     """
-    if _Current.file is not None:
-        os.close(_Current.file)
-    _Current.file, _Current.path = None, path
+    if _CurrentLog.file is not None:
+        os.close(_CurrentLog.file)
+    _CurrentLog.file, _CurrentLog.path = None, path
     if path is None:
         return
     try:
-        _Current.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        _CurrentLog.file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     except (OSError, ValueError) as e:
         reason = getattr(e, "strerror", None) or e
         raise UsageError(f"--log-file {path} cannot be written: {reason}") from None
@@ -67,26 +67,26 @@ def keep_in(path: Path | None) -> None:
 
 def is_kept() -> bool:
     """Whether lines go to a file, too."""
-    return _Current.file is not None
+    return _CurrentLog.file is not None
 
 
 def record(line: str) -> None:
     """Add to the file, if there is one, a line that stderr gets from elsewhere."""
-    if _Current.file is None:
+    if _CurrentLog.file is None:
         return
     # In one piece: several runs may write to one file.
     content = (line if is_json() else f"{_now()} {line}") + "\n"
     try:
-        os.write(_Current.file, content.encode(errors="backslashreplace"))
+        os.write(_CurrentLog.file, content.encode(errors="backslashreplace"))
     except OSError as e:
-        path = _Current.path
+        path = _CurrentLog.path
         keep_in(None)
         warning("log_file", f"--log-file {path}: cannot be written any more ({e.strerror})")
 
 
 def is_json() -> bool:
     """Whether lines are JSON."""
-    return _Current.format is LogFormat.JSON
+    return _CurrentLog.format is LogFormat.JSON
 
 
 def info(event: str, message: str, **fields: object) -> None:

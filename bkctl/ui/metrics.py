@@ -14,8 +14,8 @@ from bkctl.codec.tso import physical_ms
 from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts
 from bkctl.repository.archive.report import Report
-from bkctl.ui.command_metrics import CommandMetrics, Family
-from bkctl.ui.outcome import Outcome
+from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.outcome import CommandOutcome
 
 # As TiKV's: from 10 ms and from 4 KiB, doubling.
 SECONDS_BUCKETS = tuple(0.01 * 2**power for power in range(16))
@@ -27,44 +27,48 @@ def _last_success(what: str) -> str:
 
 
 FAMILIES = (
-    Family(
+    MetricFamily(
         "range_duration_seconds",
         Histogram,
         "Seconds a range took, by phase: snapshot, scan (raw_scan) or save.",
         ("type",),
         SECONDS_BUCKETS,
     ),
-    Family(
+    MetricFamily(
         "range_size_bytes",
         Histogram,
         "Bytes of each file of a range as stored, by column family.",
         ("cf",),
         SIZE_BUCKETS,
     ),
-    Family("thread_pool_size", Gauge, "Worker processes of the last run."),
-    Family("error_counter", Counter, "Errors that runs ended with, by kind.", ("error",)),
-    Family("scan_kv_count", Counter, "Records of ranges that were saved.", ("cf",)),
-    Family("scan_kv_size_bytes", Counter, "Plain bytes of ranges that were saved.", ("cf",)),
-    Family("runs_total", Counter, "Runs, by how they ended.", ("status",)),
-    Family("storage_requests_total", Counter, "Calls of the storage.", ("operation",)),
-    Family("storage_failures_total", Counter, "Calls that failed in the end.", ("operation",)),
-    Family("storage_retries_total", Counter, "Times that a call was tried again.", ("operation",)),
-    Family("storage_sent_bytes_total", Counter, "Bytes of objects that were sent."),
-    Family("storage_received_bytes_total", Counter, "Bytes of objects that were read."),
-    Family("last_run_status", Gauge, "1 if the last run published, otherwise 0."),
-    Family("last_run_exit_code", Gauge, "The last run's exit code."),
-    Family("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
-    Family("last_run_duration_seconds", Gauge, "How long the last run took."),
-    Family("last_run_start_ts", Gauge, "The last run's start timestamp, a TSO."),
-    Family("last_run_end_ts", Gauge, "The last run's end timestamp, a TSO."),
-    Family("last_run_ranges", Gauge, "The last run's ranges.", ("state",)),
-    Family("last_run_kvs", Gauge, "Records of the last run."),
-    Family("last_run_bytes", Gauge, "Plain bytes of the last run's keys and values."),
-    Family("last_run_files", Gauge, "SST files of the last run."),
-    Family("last_run_size_bytes", Gauge, "Bytes of the last run's SST files as stored."),
-    Family("last_success_timestamp_seconds", Gauge, _last_success("End, in unix time,")),
-    Family("last_success_end_ts", Gauge, _last_success("End timestamp, a TSO,")),
-    Family(
+    MetricFamily("thread_pool_size", Gauge, "Worker processes of the last run."),
+    MetricFamily("error_counter", Counter, "Errors that runs ended with, by kind.", ("error",)),
+    MetricFamily("scan_kv_count", Counter, "Records of ranges that were saved.", ("cf",)),
+    MetricFamily("scan_kv_size_bytes", Counter, "Plain bytes of ranges that were saved.", ("cf",)),
+    MetricFamily("runs_total", Counter, "Runs, by how they ended.", ("status",)),
+    MetricFamily("storage_requests_total", Counter, "Calls of the storage.", ("operation",)),
+    MetricFamily(
+        "storage_failures_total", Counter, "Calls that failed in the end.", ("operation",)
+    ),
+    MetricFamily(
+        "storage_retries_total", Counter, "Times that a call was tried again.", ("operation",)
+    ),
+    MetricFamily("storage_sent_bytes_total", Counter, "Bytes of objects that were sent."),
+    MetricFamily("storage_received_bytes_total", Counter, "Bytes of objects that were read."),
+    MetricFamily("last_run_status", Gauge, "1 if the last run published, otherwise 0."),
+    MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
+    MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
+    MetricFamily("last_run_duration_seconds", Gauge, "How long the last run took."),
+    MetricFamily("last_run_start_ts", Gauge, "The last run's start timestamp, a TSO."),
+    MetricFamily("last_run_end_ts", Gauge, "The last run's end timestamp, a TSO."),
+    MetricFamily("last_run_ranges", Gauge, "The last run's ranges.", ("state",)),
+    MetricFamily("last_run_kvs", Gauge, "Records of the last run."),
+    MetricFamily("last_run_bytes", Gauge, "Plain bytes of the last run's keys and values."),
+    MetricFamily("last_run_files", Gauge, "SST files of the last run."),
+    MetricFamily("last_run_size_bytes", Gauge, "Bytes of the last run's SST files as stored."),
+    MetricFamily("last_success_timestamp_seconds", Gauge, _last_success("End, in unix time,")),
+    MetricFamily("last_success_end_ts", Gauge, _last_success("End timestamp, a TSO,")),
+    MetricFamily(
         "last_success_data_timestamp_seconds",
         Gauge,
         _last_success("Up to when it is complete, as unix time"),
@@ -105,7 +109,7 @@ class RunMetrics(CommandMetrics):
             self._metrics["storage_sent_bytes_total"].inc(count.bytes_sent)
             self._metrics["storage_received_bytes_total"].inc(count.bytes_received)
 
-    def finish(self, report: Report | Outcome, exit_code: int, now: float) -> None:
+    def finish(self, report: Report | CommandOutcome, exit_code: int, now: float) -> None:
         """Take the run's outcome; `now` is in unix seconds."""
         assert isinstance(report, Report)
         for error in report.errors:

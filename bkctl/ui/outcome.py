@@ -14,7 +14,7 @@ class Failure(Struct, frozen=True):
     message: str
 
 
-class Outcome(Struct, frozen=True):
+class CommandOutcome(Struct, frozen=True):
     """What came of a run of `command`; `status` is ok, damaged, failed or cancelled.
 
     `name` is the backup's, if it was about one; `files` and `size` (bytes) are what was dealt with.

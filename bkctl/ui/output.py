@@ -50,7 +50,7 @@ def print_json(document: object) -> None:
     sys.stdout.write("\n")
 
 
-class Rows(Struct, frozen=True):
+class OutputRows(Struct, frozen=True):
     """Objects for JSON that all have the same names, `columns`; each row has their values."""
 
     columns: Sequence[str]
@@ -78,7 +78,7 @@ def _encoded(value: object) -> str:
     return "null" if value is None else json.dumps(value)
 
 
-def print_json_lists(lists: Iterable[tuple[str, Rows]]) -> None:
+def print_json_lists(lists: Iterable[tuple[str, OutputRows]]) -> None:
     """Print one JSON object of lists on stdout, an entry a line, each as it comes."""
     write = sys.stdout.write
     write("{")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.ui.tally import Tally
+from bkctl.ui.tally import ProgressCounters
 
 PERIOD_SECONDS = 10.0
 
@@ -16,7 +16,7 @@ class PeriodicListener(Listener):
     def __init__(self, clock: Callable[[], float]) -> None:
         """`clock` gives seconds that never go back."""
         self._clock = clock
-        self.tally = Tally(clock)
+        self.tally = ProgressCounters(clock)
         self._last = clock()
         self._is_running = False
 

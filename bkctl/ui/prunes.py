@@ -7,25 +7,25 @@ from collections.abc import Collection, Iterator
 from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
-from bkctl.repository.prune import Decision, Kind, PrunePlan
-from bkctl.repository.retention import Group, Policy, time_of
+from bkctl.repository.prune import Decision, DirectoryKind, PrunePlan
+from bkctl.repository.retention import RetentionGroup, RetentionPolicy, time_of
 from bkctl.ui import redaction
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.output import Page
 from bkctl.ui.redaction import key_in_hex
 
-_BACKUPS = (Kind.BACKUP, Kind.DAMAGED)
-_RUNS = (Kind.LEFTOVER, Kind.HALF_DELETED)
+_BACKUPS = (DirectoryKind.BACKUP, DirectoryKind.DAMAGED)
+_RUNS = (DirectoryKind.LEFTOVER, DirectoryKind.HALF_DELETED)
 
 
 def prune_document(
-    plan: PrunePlan, policy: Policy, leftovers_after: int, removed: Collection[str] | None
+    plan: PrunePlan, policy: RetentionPolicy, leftovers_after: int, removed: Collection[str] | None
 ) -> dict[str, object]:
     """The JSON document of a prune; `removed` are the names that are gone, None in a dry run."""
     return {
         **removal_document(plan, removed),
         "policy": {**asdict(policy), "leftovers_after": leftovers_after},
-        "untouched": [decision.name for decision in plan.of(Kind.OTHER)],
+        "untouched": [decision.name for decision in plan.of(DirectoryKind.OTHER)],
     }
 
 
@@ -109,24 +109,24 @@ def warnings(plan: PrunePlan) -> Iterator[str]:
     """What somebody should look at."""
     yield from plan.warnings
     yield from (decision.warning for decision in plan.decisions if decision.warning)
-    for decision in plan.of(Kind.DAMAGED):
+    for decision in plan.of(DirectoryKind.DAMAGED):
         if not decision.is_kept:
             continue
         yield f"backup {decision.name} is {decision.reasons[0]}"
 
 
 def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[Decision]]]:
-    groups: dict[Group, list[Decision]] = {}
+    groups: dict[RetentionGroup, list[Decision]] = {}
     for decision in plan.of(*_BACKUPS):
-        groups.setdefault(Group.of(decision.backup), []).append(decision)
+        groups.setdefault(RetentionGroup.of(decision.backup), []).append(decision)
     for group, decisions in groups.items():
         yield _title(group), decisions
-    for title, kinds in (("unfinished", _RUNS), ("not of bkctl", (Kind.OTHER,))):
+    for title, kinds in (("unfinished", _RUNS), ("not of bkctl", (DirectoryKind.OTHER,))):
         if found := list(plan.of(*kinds)):
             yield title, found
 
 
-def _title(group: Group) -> str:
+def _title(group: RetentionGroup) -> str:
     if group.br_scope:
         what = "the entire" if group.br_scope == "cluster" else "selected databases of"
         return f"br backups of {what} cluster {group.cluster_id or '?'}"

@@ -19,12 +19,12 @@ from bkctl.regions.region import Region
 from bkctl.regions.region_map import Gap, Skipped
 from bkctl.ui.columns import (
     MIN_KEY_WIDTH,
-    Column,
+    TextColumn,
     key_columns,
     key_width,
     print_columns,
 )
-from bkctl.ui.columns import KeyRange as KeyRange
+from bkctl.ui.columns import KeyRangeCell as KeyRangeCell
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.keys import describe_key, shorten_middle
 from bkctl.ui.output import Page
@@ -45,7 +45,7 @@ class MapProblem(Struct, frozen=True):
 
     kind: str
     region_id: int | None
-    keys: KeyRange
+    keys: KeyRangeCell
     reason: str
 
     def as_json(self) -> dict[str, object]:
@@ -69,10 +69,11 @@ class ClusterRow(Struct, frozen=True):
     refusal: tuple[str, str] | None
 
 
-def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRange]:
+def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
     """Gaps by raw user keys; CorruptionError for bounds that are not those of the mode."""
     return [
-        KeyRange(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw)) for gap in gaps
+        KeyRangeCell(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw))
+        for gap in gaps
     ]
 
 
@@ -83,7 +84,7 @@ def print_plan(
 
     `chosen` are the ids of the stores that regions are read from, and why, by region.
     """
-    columns: list[Column] = []
+    columns: list[TextColumn] = []
     for first in range(0, len(plan.ranges), _PORTION):
         portion = plan.ranges[first : first + _PORTION]
         columns = _plan_columns(page, portion, chosen, columns)
@@ -100,13 +101,13 @@ def _plan_columns(
     page: Page,
     ranges: Sequence[BackupRange],
     chosen: dict[int, tuple[int, str]] | None,
-    above: Sequence[Column],
-) -> list[Column]:
+    above: Sequence[TextColumn],
+) -> list[TextColumn]:
     """The columns of some ranges of a plan, as wide as those `above` at least."""
     least = {column.name: column.width for column in above}
 
-    def column(name: str, lines: list[str], *, is_left: bool = False) -> Column:
-        return Column(name, lines, is_left=is_left, least=least.get(name, 0))
+    def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
+        return TextColumn(name, lines, is_left=is_left, least=least.get(name, 0))
 
     regions = [entry.region for entry in ranges]
     before = [
@@ -122,7 +123,7 @@ def _plan_columns(
         behind.append(column("store", [str(store_id) for store_id, _ in told]))
         if page.width >= _WIDE:
             behind.append(column("why", [why for _, why in told], is_left=True))
-    keys = [KeyRange(start_key, end_key) for _, start_key, end_key in with_raw_keys(ranges)]
+    keys = [KeyRangeCell(start_key, end_key) for _, start_key, end_key in with_raw_keys(ranges)]
     width = key_width(page, [*before, *behind])
     return [*before, *key_columns(keys, width, least), *behind]
 
@@ -139,7 +140,7 @@ def print_cluster(
 
     Keys are given as they are encoded, and shown as they are where they decode to none.
     """
-    columns: list[Column] = []
+    columns: list[TextColumn] = []
     for first in range(0, len(rows), _PORTION):
         portion = rows[first : first + _PORTION]
         columns = _cluster_columns(page, portion, columns, is_raw)
@@ -152,7 +153,7 @@ def print_cluster(
         "majority of voters available"
     )
     _print_skipped(page, skipped)
-    _print_gaps(page, [KeyRange(*(_shown_key(key, is_raw) for key in gap)) for gap in gaps])
+    _print_gaps(page, [KeyRangeCell(*(_shown_key(key, is_raw) for key in gap)) for gap in gaps])
 
 
 def _cluster_note(page: Page, row: ClusterRow) -> str:
@@ -163,12 +164,12 @@ def _cluster_note(page: Page, row: ClusterRow) -> str:
 
 
 def _cluster_columns(
-    page: Page, rows: Sequence[ClusterRow], above: Sequence[Column], is_raw: bool
-) -> list[Column]:
+    page: Page, rows: Sequence[ClusterRow], above: Sequence[TextColumn], is_raw: bool
+) -> list[TextColumn]:
     least = {column.name: column.width for column in above}
 
-    def column(name: str, lines: list[str], *, is_left: bool = False) -> Column:
-        return Column(name, lines, is_left=is_left, least=least.get(name, 0))
+    def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
+        return TextColumn(name, lines, is_left=is_left, least=least.get(name, 0))
 
     epochs = [row.region.epoch for row in rows]
     before = [
@@ -182,7 +183,9 @@ def _cluster_columns(
     if page.width >= _WIDE:
         behind.append(column("why", [row.why for row in rows], is_left=True))
     keys = [
-        KeyRange(_shown_key(row.region.start_key, is_raw), _shown_key(row.region.end_key, is_raw))
+        KeyRangeCell(
+            _shown_key(row.region.start_key, is_raw), _shown_key(row.region.end_key, is_raw)
+        )
         for row in rows
     ]
     width = key_width(page, [*before, *behind])
@@ -219,13 +222,17 @@ def print_replica_statuses(
         ("to apply", lambda each: format_size(each.size)),
         ("above", lambda each: each.above),
     ]
-    columns = [Column("region", [str(each.region_id) for each in replica_statuses])]
+    columns = [TextColumn("region", [str(each.region_id) for each in replica_statuses])]
     if stores is not None:
-        columns.append(Column("store", [str(store_id) for store_id, _ in stores]))
+        columns.append(TextColumn("store", [str(store_id) for store_id, _ in stores]))
         chosen = ["chosen" if is_chosen else "" for _, is_chosen in stores]
-        columns.append(Column("read", chosen, is_left=True))
-    columns += (Column(name, list(map(of, replica_statuses)), is_left=True) for name, of in words)
-    columns += (Column(name, [str(of(each)) for each in replica_statuses]) for name, of in numbers)
+        columns.append(TextColumn("read", chosen, is_left=True))
+    columns += (
+        TextColumn(name, list(map(of, replica_statuses)), is_left=True) for name, of in words
+    )
+    columns += (
+        TextColumn(name, [str(of(each)) for each in replica_statuses]) for name, of in numbers
+    )
     print_columns(page, columns, [each.trouble for each in replica_statuses])
     page.line(replicas_in_short(replica_statuses))
 
@@ -248,11 +255,11 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
     if not problems:
         return
     before = [
-        Column("problem", [problem.kind for problem in problems], is_left=True),
-        Column("region", [str(problem.region_id or "") for problem in problems]),
+        TextColumn("problem", [problem.kind for problem in problems], is_left=True),
+        TextColumn("region", [str(problem.region_id or "") for problem in problems]),
     ]
     keys = [
-        KeyRange(
+        KeyRangeCell(
             _shown_key(problem.keys.start_key, is_raw), _shown_key(problem.keys.end_key, is_raw)
         )
         for problem in problems
@@ -283,7 +290,7 @@ def _print_skipped(page: Page, skipped: Sequence[Skipped]) -> None:
     _print_rest(page, len(groups) - _MAX_LISTED, "reason")
 
 
-def _print_gaps(page: Page, gaps: Sequence[KeyRange]) -> None:
+def _print_gaps(page: Page, gaps: Sequence[KeyRangeCell]) -> None:
     """Print the raw keys that no region covers; nothing if there are none."""
     if not gaps:
         return

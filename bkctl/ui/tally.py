@@ -18,7 +18,7 @@ class RangeInWork(Struct):
     plain_bytes: int = 0
 
 
-class Tally:
+class ProgressCounters:
     """Adds up a run's events; takes the same calls as a listener, in the same order.
 
     `clock` gives seconds that never go back.

@@ -6,19 +6,19 @@ from prometheus_client import Counter, Gauge
 
 from bkctl.errors import KINDS
 from bkctl.repository.archive.report import Report
-from bkctl.ui.command_metrics import CommandMetrics, Family
-from bkctl.ui.outcome import Outcome
+from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.outcome import CommandOutcome
 
 TASK_FAMILIES = (
-    Family("runs_total", Counter, "Runs, by how they ended.", ("status",)),
-    Family("errors_total", Counter, "Errors that runs ended with, by kind.", ("error",)),
-    Family("last_run_status", Gauge, "1 if the last run did all it should, otherwise 0."),
-    Family("last_run_exit_code", Gauge, "The last run's exit code."),
-    Family("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
-    Family("last_run_duration_seconds", Gauge, "How long the last run took."),
-    Family("last_run_files", Gauge, "Files that the last run dealt with."),
-    Family("last_run_size_bytes", Gauge, "Bytes that the last run dealt with."),
-    Family(
+    MetricFamily("runs_total", Counter, "Runs, by how they ended.", ("status",)),
+    MetricFamily("errors_total", Counter, "Errors that runs ended with, by kind.", ("error",)),
+    MetricFamily("last_run_status", Gauge, "1 if the last run did all it should, otherwise 0."),
+    MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
+    MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
+    MetricFamily("last_run_duration_seconds", Gauge, "How long the last run took."),
+    MetricFamily("last_run_files", Gauge, "Files that the last run dealt with."),
+    MetricFamily("last_run_size_bytes", Gauge, "Bytes that the last run dealt with."),
+    MetricFamily(
         "last_success_timestamp_seconds",
         Gauge,
         "End, in unix time, of the last run that did all it should; 0 while there was none.",
@@ -37,9 +37,9 @@ class TaskMetrics(CommandMetrics):
         for status in ("ok", "damaged", "failed", "cancelled"):
             self._metrics["runs_total"].labels(status)
 
-    def finish(self, outcome: Report | Outcome, exit_code: int, now: float) -> None:
+    def finish(self, outcome: Report | CommandOutcome, exit_code: int, now: float) -> None:
         """Take the run's outcome; `now` is in unix seconds."""
-        assert isinstance(outcome, Outcome)
+        assert isinstance(outcome, CommandOutcome)
         for error in outcome.errors:
             self._metrics["errors_total"].labels(error.kind).inc()
         self._metrics["runs_total"].labels(outcome.status).inc()

@@ -21,7 +21,7 @@ from bkctl.regions.region_map import RegionMap
 from bkctl.repository.archive.coverage import KeyRange
 from bkctl.repository.archive.report import Report
 from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.reading import State, open_chain
+from bkctl.repository.reading import KeyState, open_chain
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage
@@ -234,7 +234,7 @@ def test_what_was_deleted_does_not_come_back_where_a_report_is_lost(tmp_path: Pa
     (repository / "next" / "report.json").unlink()
     with open_storage(parse_storage(str(repository))) as storage:
         answer = open_chain(storage, "next").get(b"a")
-    assert answer.state is State.NOT_COVERED
+    assert answer.state is KeyState.NOT_COVERED
     assert "its report.json is missing" in answer.remark
 
 

@@ -9,7 +9,13 @@ from xml.etree import ElementTree
 import pytest
 
 from bkctl.commands.benchmark.chart import draw
-from bkctl.commands.benchmark.results import Findings, Result, Run, StoreFacts, parse_findings
+from bkctl.commands.benchmark.results import (
+    BenchmarkRun,
+    BenchmarkStore,
+    Findings,
+    Result,
+    parse_findings,
+)
 from bkctl.commands.benchmark.table import BEGIN, END, markdown, parts, put_into
 from bkctl.errors import UsageError
 
@@ -23,13 +29,13 @@ def result(tool: str, times: list[float], **changes: Any) -> Result:
         "kvs": 1000,
         "plain_bytes": 4_000_000,
         "size": 100,
-        "runs": tuple(Run(time, time + 1, time * 2, 5 << 20) for time in times),
+        "runs": tuple(BenchmarkRun(time, time + 1, time * 2, 5 << 20) for time in times),
     }
     return Result(tool=tool, **(values | changes))
 
 
-def without_own_time(times: list[float]) -> tuple[Run, ...]:
-    return tuple(Run(None, time, time, 1 << 20) for time in times)
+def without_own_time(times: list[float]) -> tuple[BenchmarkRun, ...]:
+    return tuple(BenchmarkRun(None, time, time, 1 << 20) for time in times)
 
 
 FINDINGS = Findings(
@@ -39,7 +45,7 @@ FINDINGS = Findings(
     runs=3,
     peers={"refscan": "", "tar": "tar 1"},
     notes=("ldb is not on this machine",),
-    stores=(StoreFacts("short values", 1000, 3, 1 << 20),),
+    stores=(BenchmarkStore("short values", 1000, 3, 1 << 20),),
     results=(
         result("bkctl", [2.0, 1.0, 4.0]),
         result("bkctl", [1.0, 1.0, 1.0], backup="incremental"),

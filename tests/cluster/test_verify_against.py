@@ -12,7 +12,7 @@ from bkctl.cluster.regions import ClusterRegions, Refusal
 from bkctl.codec.memcomparable import encode
 from bkctl.maintain.verify.comparing import Against, place_segment
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.segments import Segment
+from bkctl.maintain.verify.segments import ComparedRange
 from bkctl.maintain.verify.verify import Verification, Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
@@ -179,7 +179,7 @@ def _check_parts(seed: int, is_raw: bool) -> None:
     chosen = ClusterRegions(RegionMap.build(regions, "store"), tuple(skipped), numbers, refused, ())
     first, last = sorted((rng.choice([b"", *keys]), rng.choice([*keys, b"Z"])))
     last = rng.choice((last, b"")) if last > first else b""
-    parts = list(place_segment(Segment(first, last, ()), chosen, is_raw))
+    parts = list(place_segment(ComparedRange(first, last, ()), chosen, is_raw))
     assert (parts[0][0].start_key, parts[-1][0].end_key) == (first, last)
     assert all(p[0].end_key == q[0].start_key for p, q in pairwise(parts))
     for key in (each + more for each in [b"", *keys] for more in (b"", b"x")):

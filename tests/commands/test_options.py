@@ -13,7 +13,7 @@ from bkctl.codec.tso import MAX_TSO, parse_timestamp
 from bkctl.commands import options
 from bkctl.commands.amounts import rate
 from bkctl.commands.jobs import default_jobs
-from bkctl.commands.key_options import Keys
+from bkctl.commands.key_options import KeyOptions
 from bkctl.commands.keys import KeyFormat, parse_key
 from bkctl.commands.raw_options import Raw
 from bkctl.commands.region_options import load_region_map
@@ -42,7 +42,7 @@ def test_an_encoded_key_is_told_of(capsys):
 
 def test_a_name_of_a_table_is_refused_where_none_is_known():
     with pytest.raises(UsageError, match=r"--start-key: 'shop\.orders' is no hexadecimal key"):
-        Keys(start_key="shop.orders").window()
+        KeyOptions(start_key="shop.orders").window()
 
 
 @given(st.binary(max_size=8))
@@ -96,18 +96,18 @@ def test_raw_keys_are_the_bytes_of_the_argument(raw_key: bytes) -> None:
 
 def test_a_bad_key_is_named() -> None:
     with pytest.raises(UsageError, match=r"^--end-key: 'zz' is no hexadecimal key"):
-        Keys(start_key="00", end_key="zz").window()
+        KeyOptions(start_key="00", end_key="zz").window()
 
 
 @pytest.mark.parametrize(("start", "end"), [("61", "61"), ("62", "61"), ("6100", "61")])
 def test_a_window_of_no_keys_is_refused(start: str, end: str) -> None:
     with pytest.raises(UsageError, match="--end-key 61 is not after --start-key"):
-        Keys(start_key=start, end_key=end).window()
+        KeyOptions(start_key=start, end_key=end).window()
 
 
 def test_missing_keys_are_no_bounds() -> None:
-    assert Keys().window() == (b"", b"")
-    assert Keys(start_key="61").window() == (b"a", b"")
+    assert KeyOptions().window() == (b"", b"")
+    assert KeyOptions(start_key="61").window() == (b"a", b"")
 
 
 def test_a_window_of_time_must_not_run_backwards() -> None:

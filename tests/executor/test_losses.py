@@ -13,7 +13,7 @@ from bkctl.backup.distributed.messages import Parcel, Refused
 from bkctl.backup.distributed.remote import RemoteSource, difference
 from bkctl.backup.run import BackupRun, FairShares, RunResult
 from bkctl.backup.task import BackupTask, RangeDone, RangeStarted
-from bkctl.cluster.choice import Choice, Replica
+from bkctl.cluster.choice import Choice, ReplicaCandidate
 from bkctl.cluster.raft.replica_status import Completeness, ReplicaStatus
 from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.process.events import Listener
@@ -132,7 +132,7 @@ STANDING = ReplicaStatus(
     completeness=Completeness.UNKNOWN,
     trouble="",
 )
-CHOICE = Choice(8, STANDING, Replica(0, STANDING), (0,), "", "")
+CHOICE = Choice(8, STANDING, ReplicaCandidate(0, STANDING), (0,), "", "")
 
 
 def view(*replica_statuses: ReplicaStatus, **more: Any) -> RemoteSource:

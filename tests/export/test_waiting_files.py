@@ -10,25 +10,25 @@ import pytest
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.strings import ByteStrings
-from bkctl.restore.export.files import Output, ParquetFile, TextFile
-from bkctl.restore.export.pairs import KeyFormat, pairs_table, raw_pairs
+from bkctl.restore.export.files import OutputFile, ParquetFile, TextFile
+from bkctl.restore.export.pairs import ExportKeyFormat, pairs_table, raw_pairs
 from bkctl.restore.export.text_files import CsvRows
 from bkctl.store.ident import API_V1
 
 SECRET = b"nobody may read this" * 100
-TABLE = pairs_table(KeyFormat.ESCAPED, is_raw=True, api_version=API_V1)
+TABLE = pairs_table(ExportKeyFormat.ESCAPED, is_raw=True, api_version=API_V1)
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet"])
 def test_they_are_encrypted_and_whole(tmp_path: Path, kind: str) -> None:
     cipher = random_cipher()
-    output = Output(tmp_path / "file", None, cipher)
+    output = OutputFile(tmp_path / "file", None, cipher)
     if kind == "csv":
         file = TextFile(output, CsvRows("pairs", TABLE.columns), "none")
     else:
         file = ParquetFile(output, TABLE.columns, frozenset(), "none")
     pairs = ByteStrings.of([b"zkey"]), ByteStrings.of([SECRET])
-    file.write(raw_pairs(*pairs, API_V1, KeyFormat.ESCAPED))
+    file.write(raw_pairs(*pairs, API_V1, ExportKeyFormat.ESCAPED))
     finished = file.finish(sync=True)
     stored = finished.path.read_bytes()
     assert len(stored) == finished.size

@@ -16,7 +16,7 @@ import pytest
 
 from bkctl.backup.fleet.election import Waiting, hold
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import AsOf, State, read_state
+from bkctl.backup.fleet.state import AsOf, PartState, read_state
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge
@@ -40,16 +40,16 @@ class Folder:
         self.done: dict[tuple[int, int], tuple[AsOf, _View]] = {}
         self.own = 0
 
-    def others(self) -> Sequence[State]:
+    def others(self) -> Sequence[PartState]:
         return [self.read(store) for store in self.states if store != self.own]
 
     def others_signature(self) -> object:
         return None
 
-    def record(self, state: State) -> None:
+    def record(self, state: PartState) -> None:
         self.states[state.store_id] = state.encode()
 
-    def read(self, store: int) -> State:
+    def read(self, store: int) -> PartState:
         return read_state(StoredObject.of_bytes(self.states[store]), "state")
 
     def quorum(self) -> Quorum:
@@ -70,8 +70,8 @@ def take_part(folder: Folder, left: Left) -> None:
     ident, _ = candidate.read()
     folder.own = ident.store_id
 
-    def make(replica_statuses: tuple[ReplicaStatus, ...], decided: Mapping[int, int]) -> State:
-        return State(ident, replica_statuses, decided, False, 1, "settings")
+    def make(replica_statuses: tuple[ReplicaStatus, ...], decided: Mapping[int, int]) -> PartState:
+        return PartState(ident, replica_statuses, decided, False, 1, "settings")
 
     quorum = hold(candidate, make, folder, Waiting(None), allow_minority=False)
     candidate.finish()

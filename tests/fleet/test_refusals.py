@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from bkctl.backup.fleet.parts_folder import PartsFolder
-from bkctl.backup.fleet.state import State
+from bkctl.backup.fleet.state import PartState
 from bkctl.repository.archive.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import bkctl
@@ -52,7 +52,7 @@ def rewrite(fleet: Fleet, store: int, **changes: object) -> None:
         parts_folder.write_state(structs.replace(state, **changes))
 
 
-def state_of(fleet: Fleet, store: int) -> State:
+def state_of(fleet: Fleet, store: int) -> PartState:
     with open_storage(parse_storage(str(fleet.storage))) as storage:
         state = PartsFolder(storage, fleet.name).read_state(store)
         assert state is not None

@@ -11,7 +11,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.batch import DamagedRecordError, Keys, Records, with_timestamps
+from bkctl.mvcc.batch import DamagedRecordError, VersionKeys, WriteRecords, with_timestamps
 from bkctl.mvcc.keys import MAX_TS, encode_ts, versioned_key
 from bkctl.mvcc.write import WriteRecord, parse_write
 from tests.soak import rounds
@@ -63,12 +63,12 @@ def assert_reads_alike(values: list[bytes]) -> None:
     strings = ByteStrings.of(values)
     if bad:
         with pytest.raises(DamagedRecordError) as caught:
-            Records.read(strings)
+            WriteRecords.read(strings)
         # Types are looked at before all else.
         assert caught.value.row in bad
         assert str(caught.value) == expected[caught.value.row]
         return
-    records = Records.read(strings)
+    records = WriteRecords.read(strings)
     start_ts = records.start_ts(np.arange(len(values))).tolist()
     shorts = zip(records.short_starts.tolist(), records.short_lengths.tolist(), strict=True)
     for i, (at, length) in enumerate(shorts):
@@ -108,7 +108,7 @@ def test_keys_give_their_timestamps_and_where_a_new_one_begins(
 ) -> None:
     versions.sort(key=lambda version: (encode(version[0]), -version[1]))
     keys = ByteStrings.of([versioned_key(*version) for version in versions])
-    read = Keys.read(keys, b"z" + encode(b""))
+    read = VersionKeys.read(keys, b"z" + encode(b""))
     assert read.commit_ts.tolist() == [ts for _, ts in versions]
     before = [b"", *(key for key, _ in versions)]
     assert read.is_new.tolist() == [a != b for (a, _), b in zip(versions, before, strict=False)]
@@ -121,4 +121,4 @@ def test_keys_give_their_timestamps_and_where_a_new_one_begins(
 @pytest.mark.parametrize("short", [b"", b"z", b"z" + bytes(16)])
 def test_a_key_without_room_for_a_timestamp_is_corruption(short: bytes) -> None:
     with pytest.raises(CorruptionError, match="no versioned key"):
-        Keys.read(ByteStrings.of([short, versioned_key(b"k", 1)]), b"")
+        VersionKeys.read(ByteStrings.of([short, versioned_key(b"k", 1)]), b"")

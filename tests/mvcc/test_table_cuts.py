@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.entries import EntryBatch, Segment
+from bkctl.mvcc.entries import EntryBatch, EntrySegment
 from bkctl.mvcc.table_cuts import by_part
 from tests.tidb.made import eb, number
 
@@ -42,7 +42,7 @@ def test_each_piece_is_of_one_part(seed: int) -> None:
     strings = ByteStrings.of(keys)
     nothing = np.zeros(len(keys), np.bool_)
     batch = EntryBatch()
-    batch.add(Segment(strings, strings, strings, nothing, ByteStrings.of([])))
+    batch.add(EntrySegment(strings, strings, strings, nothing, ByteStrings.of([])))
     found = [
         (b"" if part is None else part.prefix, piece.segments[0].keys.tolist())
         for part, piece in by_part(batch)

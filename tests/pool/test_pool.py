@@ -11,10 +11,10 @@ import pytest
 
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS, WAITING_SECONDS
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
-from bkctl.process.worker import Target
+from bkctl.process.worker import WorkerTarget
 from tests.pool import jobs
 
-MakePool = Callable[[Target], WorkerPool]
+MakePool = Callable[[WorkerTarget], WorkerPool]
 
 
 class Clock:
@@ -34,7 +34,7 @@ def clock() -> Clock:
 def make_pool(clock: Clock) -> Iterator[MakePool]:
     pools: list[WorkerPool] = []
 
-    def make(target: Target) -> WorkerPool:
+    def make(target: WorkerTarget) -> WorkerPool:
         pools.append(WorkerPool(target, clock))
         return pools[-1]
 

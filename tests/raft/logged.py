@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bkctl.cluster.raft.apply import Applier, Progress
+from bkctl.cluster.raft.apply import Applier, ApplyProgress
 from bkctl.cluster.raft.applying import _PASSES
 from bkctl.cluster.raft.replicas import Replicas
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
@@ -84,7 +84,7 @@ class Logged:
 
     kv: DictKv = field(default_factory=DictKv)
     log: DictLog = field(default_factory=DictLog)
-    progress: dict[int, Progress] = field(default_factory=dict)
+    progress: dict[int, ApplyProgress] = field(default_factory=dict)
 
     def region(self, region: Region, applied: int = 5) -> None:
         number = region.id.to_bytes(8, "big")
@@ -113,7 +113,7 @@ class Logged:
         )
         return made
 
-    def apply(self, mode: str = "committed") -> dict[int, Progress]:
+    def apply(self, mode: str = "committed") -> dict[int, ApplyProgress]:
         log: Any = self.log
         passes = _PASSES[RaftLogMode(mode)]
         applier = Applier(self.kv, log, Replicas(self.kv, 1), passes, lambda name: None)

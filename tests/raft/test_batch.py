@@ -14,9 +14,9 @@ from bkctl.cluster.raft.batch import (
     DELETE,
     ENTRIES,
     PUT,
-    Header,
+    BatchHeader,
+    BatchSpan,
     Item,
-    Span,
     check_sums,
     plain_entries,
     read_header,
@@ -40,7 +40,7 @@ WHOLE = (
 
 def test_a_batch_written_by_hand_is_read() -> None:
     header = read_header(WHOLE)
-    assert header == Header(len(WHOLE), 0, 23)
+    assert header == BatchHeader(len(WHOLE), 0, 23)
     check_sums(memoryview(WHOLE), header, 11)
     items = read_items(WHOLE[23:-4])
     assert items == [
@@ -48,7 +48,7 @@ def test_a_batch_written_by_hand_is_read() -> None:
         Item(COMPACT, 5, 9, 0, b"", b""),
     ]
     assert plain_entries(memoryview(WHOLE), header) == b"abc"
-    assert read_spans(items, 300, 3) == [Span(7, array("Q", [0, 2, 3]))]
+    assert read_spans(items, 300, 3) == [BatchSpan(7, array("Q", [0, 2, 3]))]
     assert read_spans(items, 5, 3) == []
 
 
@@ -154,7 +154,7 @@ def test_a_wrong_plain_size_is_told_before_memory_is_taken(declared: int) -> Non
     packed = declared.to_bytes(4, "little") + lz4.block.compress(b"x" * 5000, store_size=False)
     whole = bytes(16) + packed + bytes(4)
     with pytest.raises(CorruptionError, match="LZ4"):
-        plain_entries(memoryview(whole), Header(len(whole) + 9, 1, len(whole)))
+        plain_entries(memoryview(whole), BatchHeader(len(whole) + 9, 1, len(whole)))
 
 
 @pytest.mark.parametrize("place", [*range(len(WHOLE))])

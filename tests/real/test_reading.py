@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.reading import State, open_chain
+from bkctl.repository.reading import KeyState, open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import bkctl
 from tests.real.conftest import Unpacked
@@ -44,4 +44,4 @@ def test_raw_pairs_are_read_as_they_were_put(name: str, unpacked: Unpacked, tmp_
         assert {each.key: each.value for each in reader.scan(b"", b"")} == pairs
         for key in sorted(pairs)[::97]:
             assert reader.get(key).value == pairs[key]
-            assert reader.get(key + b"\0").state is State.NOT_FOUND
+            assert reader.get(key + b"\0").state is KeyState.NOT_FOUND

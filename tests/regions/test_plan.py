@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import RegionMapError, UsageError
-from bkctl.regions.plan import BackupRange, Progress, make_plan, to_raw_key
+from bkctl.regions.plan import BackupRange, RegionWalker, make_plan, to_raw_key
 from bkctl.regions.region import Peer, Region
 from bkctl.regions.region_map import Gap, RegionMap, is_before_end, whole_key_space
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, REGION_LISTS, region, txn_region
@@ -34,7 +34,7 @@ def tikv_map(is_raw: bool) -> RegionMap:
     return RegionMap.build(make(n, *keys) for n, keys in enumerate(TIKV_REGIONS, start=1))
 
 
-def drain(progress: Progress, limit: int) -> list[BackupRange]:
+def drain(progress: RegionWalker, limit: int) -> list[BackupRange]:
     ranges: list[BackupRange] = []
     while not progress.finished:
         batch = progress.forward(limit)
@@ -55,22 +55,22 @@ def test_the_seek_cases_of_tikv(
     limit: int,
     is_raw: bool,
 ) -> None:
-    progress = Progress(1, start_key, end_key, tikv_map(is_raw), is_raw)
+    progress = RegionWalker(1, start_key, end_key, tikv_map(is_raw), is_raw)
     ranges = drain(progress, limit)
     assert [(r.raw_start_key, r.raw_end_key) for r in ranges] == expected
 
 
 def test_progress_is_finished_with_its_last_range_not_one_call_later() -> None:
-    to_the_window_end = Progress(1, b"", b"2", tikv_map(False), False)
+    to_the_window_end = RegionWalker(1, b"", b"2", tikv_map(False), False)
     assert len(to_the_window_end.forward(2)) == 2
     assert to_the_window_end.finished
-    to_the_last_region = Progress(1, b"9", b"", tikv_map(False), False)
+    to_the_last_region = RegionWalker(1, b"9", b"", tikv_map(False), False)
     assert len(to_the_last_region.forward(1)) == 1
     assert to_the_last_region.finished
 
 
 def test_progress_learns_of_a_gap_at_the_end_only_by_asking() -> None:
-    progress = Progress(1, b"3", b"6", tikv_map(False), False)
+    progress = RegionWalker(1, b"3", b"6", tikv_map(False), False)
     assert len(progress.forward(5)) == 1
     assert not progress.finished
     assert progress.forward(5) == []
@@ -176,8 +176,8 @@ def test_the_limit_changes_the_batches_not_the_ranges(
     if not is_before_end(start_key, end_key):
         return
     region_map = RegionMap.build(regions)
-    one_by_one = drain(Progress(store_id, start_key, end_key, region_map, True), 1)
-    assert one_by_one == drain(Progress(store_id, start_key, end_key, region_map, True), limit)
+    one_by_one = drain(RegionWalker(store_id, start_key, end_key, region_map, True), 1)
+    assert one_by_one == drain(RegionWalker(store_id, start_key, end_key, region_map, True), limit)
     assert tuple(one_by_one) == make_plan(store_id, start_key, end_key, region_map, True).ranges
 
 

@@ -13,8 +13,8 @@ import pytest
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.archive.backup_dir import BackupDir, list_backups
 from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.prune import Kind, PrunePlan, carry_out, plan_prune
-from bkctl.repository.retention import Policy
+from bkctl.repository.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.retention import RetentionPolicy
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import claim, publish, save
@@ -41,7 +41,7 @@ def storages(request: pytest.FixtureRequest, endpoints: Endpoints) -> Iterator[l
 
 def plan(storage: Storage, days: int = 0) -> PrunePlan:
     now = time.time() + days * DAY
-    return plan_prune(storage, Policy(last=1), 7 * 86400, now)
+    return plan_prune(storage, RetentionPolicy(last=1), 7 * 86400, now)
 
 
 def test_what_is_kept_stays_whole_and_the_others_go(
@@ -91,7 +91,7 @@ def test_what_a_run_left_that_was_cut_off_while_it_published_is_told(
     backup_dir = claim(storage, "left", 0, ts(2))
     save(backup_dir, tmp_path, "1_1_1_1_1_write.sst")
     storage.retain("left/1_1_1_1_1_write.sst")
-    (decision,) = plan(storage, days=8).of(Kind.LEFTOVER)
+    (decision,) = plan(storage, days=8).of(DirectoryKind.LEFTOVER)
     if storage.url.startswith("s3"):  # where only a version is kept, and that goes by itself
         assert not decision.is_kept
         return

@@ -5,7 +5,7 @@ import pytest
 from bkctl.errors import UsageError
 from bkctl.repository.deletion import plan_deletion
 from bkctl.repository.prune import plan_prune
-from bkctl.repository.retention import Policy
+from bkctl.repository.retention import RetentionPolicy
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.nights import Nights
 from tests.lives.inline import inline
@@ -22,7 +22,7 @@ def test_neither_prune_nor_delete_takes_it_along(tmp_path):
             nights.put(b"key", 10 * minute)
             nights.back_up(name, 10 * minute + 5)
     with open_storage(parse_storage(str(nights.repository.parent))) as storage:
-        plan = plan_prune(storage, Policy(last=1), 0, NOW)
+        plan = plan_prune(storage, RetentionPolicy(last=1), 0, NOW)
         assert [each.name for each in plan.removals] == ["two"]
         with pytest.raises(UsageError, match="one is the folder of another backup, one/inner"):
             plan_deletion(storage, ["one"], NOW)

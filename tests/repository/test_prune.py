@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from bkctl.backup.resume import check_same_settings
 from bkctl.errors import UsageError
 from bkctl.repository.archive.backup_dir import BackupDir, list_backups
-from bkctl.repository.prune import Kind, PrunePlan, carry_out, plan_prune
-from bkctl.repository.retention import Policy
+from bkctl.repository.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.retention import RetentionPolicy
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
@@ -29,7 +29,7 @@ from tests.storage.clouds import CLOUDS, Endpoints, url_of
 pytestmark = pytest.mark.xdist_group("object-stores")
 
 WEEK = 7 * 86400
-LAST = Policy(last=1)
+LAST = RetentionPolicy(last=1)
 
 
 @pytest.fixture(params=["local", *CLOUDS])
@@ -51,7 +51,7 @@ def local(tmp_path: Path) -> LocalStorage:
 
 def prune(
     storage: Storage,
-    policy: Policy = LAST,
+    policy: RetentionPolicy = LAST,
     leftovers_after: int = 7 * 86400,
     later: float = 0.0,
 ) -> PrunePlan:
@@ -92,7 +92,7 @@ def test_leftovers_go_when_they_are_old(storage: Storage, tmp_path: Path) -> Non
     save(claim(storage, "left", ts(1), ts(3)), tmp_path, "1_1_1_0_1_write.sst")
     storage.write("left/checkpoint/x.json", b"{}")
     plan = prune(storage)
-    (leftover,) = plan.of(Kind.LEFTOVER)
+    (leftover,) = plan.of(DirectoryKind.LEFTOVER)
     assert (leftover.is_kept, leftover.objects) == (True, 3)
     assert "begun by host h, pid 1; can be resumed" in leftover.reasons[0]
     # What it would build on if it were resumed waits with it.
@@ -111,7 +111,7 @@ def test_a_half_deleted_backup_goes_and_is_not_resumed(storage: Storage, tmp_pat
     with pytest.raises(UsageError, match="unfinished"):
         BackupDir(storage, "half").claim(b"{}")
     plan = prune(storage)
-    assert [decision.name for decision in plan.of(Kind.HALF_DELETED)] == ["half"]
+    assert [decision.name for decision in plan.of(DirectoryKind.HALF_DELETED)] == ["half"]
     assert folders(storage) == {"full": True}
 
 
@@ -143,7 +143,7 @@ def test_a_damaged_backup_stays_and_is_told_of(local: LocalStorage, tmp_path: Pa
     publish(local, tmp_path, "full2", 0, ts(2))
     local.write("full1/backupmeta", b"\xff" * 50)
     plan = prune(local)
-    (damaged,) = plan.of(Kind.DAMAGED)
+    (damaged,) = plan.of(DirectoryKind.DAMAGED)
     assert (damaged.name, damaged.is_kept) == ("full1", True)
     assert "damaged, never removed" in damaged.reasons[0]
     assert folders(local) == {"full1": True, "full2": True}
@@ -163,7 +163,7 @@ def test_nothing_goes_for_one_that_lacks_files(
     plan = prune(local)
     assert folders(local) == {"full2": True, "full3": True, "full4": True}
     why = "1 of its 2 files are missing" if content is None else "some are cut short"
-    assert [why in each.reasons[0] for each in plan.of(Kind.DAMAGED)] == [True, True]
+    assert [why in each.reasons[0] for each in plan.of(DirectoryKind.DAMAGED)] == [True, True]
 
 
 def test_temporary_files_go_but_not_from_folders_of_others(
@@ -204,7 +204,7 @@ def test_what_is_no_repository_is_refused(local: LocalStorage, tmp_path: Path) -
     with pytest.raises(UsageError, match="is a single backup and no repository"):
         plan_prune(inner, LAST, 0, time.time())
     with pytest.raises(UsageError, match="nothing says what to keep"):
-        plan_prune(local, Policy(), 0, time.time())
+        plan_prune(local, RetentionPolicy(), 0, time.time())
 
 
 class Stopped(Exception):
@@ -226,7 +226,7 @@ def test_a_dry_run_tells_what_is_then_done(
         start = 0 if is_full else ts(hour)
         hour += hours
         publish(storage, tmp_path, f"b{number}", start, ts(hour), files=1)
-    policy = Policy(last=last, daily=last)
+    policy = RetentionPolicy(last=last, daily=last)
     told = plan_prune(storage, policy, 0, time.time())
     again = plan_prune(storage, policy, 0, time.time())
     assert told == again

@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.reading import Answer, ChainReader, State, open_chain
+from bkctl.repository.reading import Answer, ChainReader, KeyState, open_chain
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage
@@ -39,7 +39,7 @@ def reading(repository: Path, *args: Any, **options: Any) -> Iterator[ChainReade
 
 
 def value_of(answer: Answer) -> bytes | None:
-    assert (answer.value is not None) is (answer.state is State.FOUND)
+    assert (answer.value is not None) is (answer.state is KeyState.FOUND)
     return answer.value
 
 
@@ -88,7 +88,7 @@ def test_what_a_cluster_left_out_is_told_apart_from_what_was_not_there(
         with reading(repository, report.name) as reader:
             for key in (*clusters.KEYS, b"", b"k05x", b"z"):
                 answer = reader.get(key)
-                assert (answer.state is State.NOT_COVERED) is (key in told)
+                assert (answer.state is KeyState.NOT_COVERED) is (key in told)
                 assert value_of(answer) == (None if key in told else truth.get(key))
             scanned = {each.key: each.value for each in reader.scan(b"", b"")}
             assert scanned == {key: value for key, value in truth.items() if key not in told}
@@ -112,7 +112,7 @@ def test_raw_pairs_of_v2_are_read_as_of_the_end(seed: int, tmp_path: Path) -> No
                 answer = reader.get(key)
                 assert value_of(answer) == expected.get(key)
                 states.add(answer.state)
-    assert {State.FOUND, State.DELETED, State.NOT_FOUND} <= states
+    assert {KeyState.FOUND, KeyState.DELETED, KeyState.NOT_FOUND} <= states
 
 
 def test_a_real_raw_archive_of_br_is_read(tmp_path: Path) -> None:
@@ -121,8 +121,8 @@ def test_a_real_raw_archive_of_br_is_read(tmp_path: Path) -> None:
         assert len(pairs) == 1000
         for key, value in pairs[::100]:
             assert reader.get(key).value == value
-        assert reader.get(b"test\0").state is State.NOT_FOUND
-        assert reader.get(b"a").state is State.NOT_COVERED
+        assert reader.get(b"test\0").state is KeyState.NOT_FOUND
+        assert reader.get(b"a").state is KeyState.NOT_COVERED
 
 
 def test_encrypted_files_are_read_with_their_key_only(
@@ -154,7 +154,7 @@ def test_damage_is_met_only_where_it_is(sample_store: SampleStore, tmp_path: Pat
     with reading(repository) as reader:
         with pytest.raises(DamagedBackupError, match="the block's checksum is"):
             reader.get(keys[0])
-        assert reader.get(keys[-1]).state is State.FOUND
+        assert reader.get(keys[-1]).state is KeyState.FOUND
     (repository / "b" / "backupmeta").write_bytes(b"\xff")
     with pytest.raises(DamagedBackupError, match="backupmeta"), reading(repository, "b"):
         pass

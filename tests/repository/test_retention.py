@@ -12,7 +12,7 @@ from msgspec import structs
 from bkctl.codec.tso import compose
 from bkctl.repository.archive.report import KeyRange, StoreSequence
 from bkctl.repository.chain import Chains
-from bkctl.repository.retention import Group, Policy, judge
+from bkctl.repository.retention import RetentionGroup, RetentionPolicy, judge
 from bkctl.repository.summary import BackupFacts, BackupState, BackupSummary
 from tests.soak import rounds
 
@@ -39,7 +39,7 @@ def fulls(*ends: float) -> list[BackupSummary]:
     return [backup(f"{end:g}", None, end) for end in ends]
 
 
-def kept(backups: list[BackupSummary], policy: Policy) -> list[str]:
+def kept(backups: list[BackupSummary], policy: RetentionPolicy) -> list[str]:
     verdicts = judge(Chains("local:///r", backups), policy)
     assert {verdict.backup.name for verdict in verdicts} == {b.name for b in backups}
     return [verdict.backup.name for verdict in verdicts if verdict.is_kept]
@@ -51,45 +51,45 @@ DAILY = fulls(*(day * 24 + hour for day in range(4) for hour in (1, 23)))
 @pytest.mark.parametrize(
     ("policy", "expected"),
     [
-        (Policy(last=1), ["95"]),
-        (Policy(last=3), ["71", "73", "95"]),
-        (Policy(last=99), [b.name for b in DAILY]),
-        (Policy(daily=2), ["71", "95"]),
+        (RetentionPolicy(last=1), ["95"]),
+        (RetentionPolicy(last=3), ["71", "73", "95"]),
+        (RetentionPolicy(last=99), [b.name for b in DAILY]),
+        (RetentionPolicy(daily=2), ["71", "95"]),
         # While there are fewer days than asked for, the oldest backup is kept too.
-        (Policy(daily=4), ["23", "47", "71", "95"]),
-        (Policy(daily=5), ["1", "23", "47", "71", "95"]),
+        (RetentionPolicy(daily=4), ["23", "47", "71", "95"]),
+        (RetentionPolicy(daily=5), ["1", "23", "47", "71", "95"]),
         # 2026-01-01 is a Thursday: all are in one ISO week, and in one month.
-        (Policy(weekly=1), ["95"]),
-        (Policy(weekly=2), ["1", "95"]),
-        (Policy(monthly=1), ["95"]),
-        (Policy(within=24 * HOUR), ["71", "73", "95"]),
-        (Policy(within=24 * HOUR - 1), ["73", "95"]),
-        (Policy(within=0), ["95"]),
-        (Policy(last=2, daily=2), ["71", "73", "95"]),
+        (RetentionPolicy(weekly=1), ["95"]),
+        (RetentionPolicy(weekly=2), ["1", "95"]),
+        (RetentionPolicy(monthly=1), ["95"]),
+        (RetentionPolicy(within=24 * HOUR), ["71", "73", "95"]),
+        (RetentionPolicy(within=24 * HOUR - 1), ["73", "95"]),
+        (RetentionPolicy(within=0), ["95"]),
+        (RetentionPolicy(last=2, daily=2), ["71", "73", "95"]),
     ],
 )
-def test_rules(policy: Policy, expected: list[str]) -> None:
+def test_rules(policy: RetentionPolicy, expected: list[str]) -> None:
     assert kept(DAILY, policy) == expected
 
 
 def test_nights_of_a_quiet_store_are_days_of_their_own() -> None:
     """Nothing proves that they are complete through their ends, and deletes may tell them apart."""
     nights = [backup(str(day), None, day * 24, through=ts(1)) for day in range(1, 6)]
-    assert kept(nights, Policy(daily=3)) == ["1", "3", "4", "5"]
+    assert kept(nights, RetentionPolicy(daily=3)) == ["1", "3", "4", "5"]
 
 
 def test_days_weeks_and_months_without_a_backup_do_not_count() -> None:
     backups = fulls(0, 24 * 40, 24 * 41, 24 * 90)
-    assert kept(backups, Policy(daily=3)) == ["960", "984", "2160"]
-    assert kept(backups, Policy(weekly=2)) == ["984", "2160"]
-    assert kept(backups, Policy(monthly=3)) == ["0", "984", "2160"]
+    assert kept(backups, RetentionPolicy(daily=3)) == ["960", "984", "2160"]
+    assert kept(backups, RetentionPolicy(weekly=2)) == ["984", "2160"]
+    assert kept(backups, RetentionPolicy(monthly=3)) == ["0", "984", "2160"]
 
 
 def test_weeks_are_those_of_iso_across_the_new_year() -> None:
     # Mon 2025-12-29 and Thu 2026-01-01 are in week 1 of 2026, Sun 2025-12-28 is not.
     backups = fulls(-24 * 4 + 1, -24 * 3 + 1, 1)
-    assert kept(backups, Policy(weekly=1)) == ["1"]
-    assert kept(backups, Policy(weekly=2)) == ["-95", "1"]
+    assert kept(backups, RetentionPolicy(weekly=1)) == ["1"]
+    assert kept(backups, RetentionPolicy(weekly=2)) == ["-95", "1"]
 
 
 CHAIN = [backup("full", None, 1), *(backup(f"i{n}", n, n + 1) for n in range(1, 6))]
@@ -97,15 +97,15 @@ CHAIN = [backup("full", None, 1), *(backup(f"i{n}", n, n + 1) for n in range(1, 
 
 def test_what_a_kept_backup_builds_on_is_kept() -> None:
     later = backup("later", None, 9)
-    assert kept([*CHAIN, later], Policy(last=1)) == ["later"]
-    assert kept([*CHAIN, later], Policy(last=2)) == [*(b.name for b in CHAIN), "later"]
-    assert kept(CHAIN, Policy(last=1)) == [b.name for b in CHAIN]
+    assert kept([*CHAIN, later], RetentionPolicy(last=1)) == ["later"]
+    assert kept([*CHAIN, later], RetentionPolicy(last=2)) == [*(b.name for b in CHAIN), "later"]
+    assert kept(CHAIN, RetentionPolicy(last=1)) == [b.name for b in CHAIN]
     branch = backup("branch", 2, 8)
-    assert kept([*CHAIN, branch], Policy(last=1)) == ["full", "i1", "branch"]
+    assert kept([*CHAIN, branch], RetentionPolicy(last=1)) == ["full", "i1", "branch"]
 
 
 def test_the_reasons_are_told() -> None:
-    verdicts = judge(Chains("local:///r", CHAIN[:2]), Policy(last=1, daily=3))
+    verdicts = judge(Chains("local:///r", CHAIN[:2]), RetentionPolicy(last=1, daily=3))
     assert [verdict.reasons for verdict in verdicts] == [
         ("oldest, while daily is below 3", "i1 builds on it"),
         ("last 1 of 1", "daily 1 of 3 (2026-01-01)"),
@@ -114,7 +114,7 @@ def test_the_reasons_are_told() -> None:
 
 def test_a_full_backup_stands_in_for_an_incremental_that_ends_with_it() -> None:
     merged = backup("merged", None, 6, created=1e9)
-    assert kept([*CHAIN, merged], Policy(last=1)) == ["merged"]
+    assert kept([*CHAIN, merged], RetentionPolicy(last=1)) == ["merged"]
 
 
 @pytest.mark.parametrize(
@@ -129,12 +129,12 @@ def test_a_full_backup_stands_in_for_an_incremental_that_ends_with_it() -> None:
 )
 def test_other_data_is_judged_apart(other: dict[str, object]) -> None:
     backups = [*fulls(1, 2), backup("x", None, 3, **other), backup("y", None, 4, **other)]
-    assert kept(backups, Policy(last=1)) == ["2", "y"]
+    assert kept(backups, RetentionPolicy(last=1)) == ["2", "y"]
 
 
 def test_column_families_of_raw_stores_are_judged_apart() -> None:
     backups = [backup(cf, None, n, mode="raw", cf=cf) for n, cf in enumerate(("write", "default"))]
-    assert kept(backups, Policy(last=1)) == ["write", "default"]
+    assert kept(backups, RetentionPolicy(last=1)) == ["write", "default"]
 
 
 def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
@@ -142,10 +142,10 @@ def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
     above = backup("above", 7, 8)
     orphan = backup("orphan", 50, 60)
     backups = [*fulls(1, 2), damaged, above, orphan]
-    assert kept(backups, Policy(last=1)) == ["2", "damaged", "above", "orphan"]
+    assert kept(backups, RetentionPolicy(last=1)) == ["2", "damaged", "above", "orphan"]
     reasons = {
         verdict.backup.name: "; ".join(verdict.reasons)
-        for verdict in judge(Chains("local:///r", backups), Policy(last=1))
+        for verdict in judge(Chains("local:///r", backups), RetentionPolicy(last=1))
     }
     assert reasons["damaged"].startswith("damaged, never removed: bad sum")
     assert reasons["above"] == "builds on damaged, which is damaged; never removed"
@@ -155,18 +155,22 @@ def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
 def test_what_a_wrong_clock_dated_ahead_takes_no_other_backups_place() -> None:
     chains = Chains("local:///r", fulls(1, 25, 49, 9999))
     now = (START + timedelta(hours=49)).timestamp()
-    for policy in (Policy(last=1), Policy(within=24 * HOUR - 1), Policy(tags=("x",))):
+    for policy in (
+        RetentionPolicy(last=1),
+        RetentionPolicy(within=24 * HOUR - 1),
+        RetentionPolicy(tags=("x",)),
+    ):
         verdicts = judge(chains, policy, now=now)
         assert [verdict.backup.name for verdict in verdicts if verdict.is_kept] == ["49", "9999"]
     # By a clock that has gone back, all of them are.
-    assert all(verdict.is_kept for verdict in judge(chains, Policy(last=1), now=0.0))
+    assert all(verdict.is_kept for verdict in judge(chains, RetentionPolicy(last=1), now=0.0))
 
 
 def test_what_an_unfinished_run_would_build_on_stays() -> None:
     backups = fulls(1, 2)
     unfinished = backup("u", 1, 3, state=BackupState.UNFINISHED)
     chains = Chains("local:///r", [*backups, unfinished])
-    verdicts = judge(chains, Policy(last=1), [unfinished])
+    verdicts = judge(chains, RetentionPolicy(last=1), [unfinished])
     assert [(v.backup.name, v.reasons[0]) for v in verdicts if v.is_kept] == [
         ("1", "unfinished u builds on it"),
         ("2", "last 1 of 1"),
@@ -195,7 +199,7 @@ def repositories(draw: st.DrawFn) -> list[BackupSummary]:
 
 
 policies = st.builds(
-    Policy,
+    RetentionPolicy,
     last=st.integers(0, 4),
     daily=st.integers(0, 5),
     weekly=st.integers(0, 4),
@@ -217,7 +221,9 @@ def restorable(backups: list[BackupSummary]) -> set[str]:
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_no_kept_backup_lacks_its_base(backups: list[BackupSummary], policy: Policy) -> None:
+def test_no_kept_backup_lacks_its_base(
+    backups: list[BackupSummary], policy: RetentionPolicy
+) -> None:
     staying = kept(backups, policy)
     left = [backup for backup in backups if backup.name in staying]
     before, after = Chains("local:///r", backups), Chains("local:///r", left)
@@ -232,7 +238,7 @@ def test_no_kept_backup_lacks_its_base(backups: list[BackupSummary], policy: Pol
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
 def test_removed_in_turn_all_that_is_left_has_its_base_at_every_step(
-    backups: list[BackupSummary], policy: Policy
+    backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     verdicts = judge(Chains("local:///r", backups), policy)
     left = {backup.name: backup for backup in backups}
@@ -247,27 +253,30 @@ def test_removed_in_turn_all_that_is_left_has_its_base_at_every_step(
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
 def test_the_newest_of_each_group_stays_and_damage_too(
-    backups: list[BackupSummary], policy: Policy
+    backups: list[BackupSummary], policy: RetentionPolicy
 ) -> None:
     staying = kept(backups, policy)
     usable = restorable(backups)
-    newest: dict[Group, int] = {}
+    newest: dict[RetentionGroup, int] = {}
     for backup in backups:
         if backup.name in usable:
-            group = Group.of(backup)
+            group = RetentionGroup.of(backup)
             newest[group] = max(newest.get(group, 0), backup.facts.end_ts or 0)
         else:
             assert backup.name in staying
     for group, end in newest.items():
         assert any(
-            b.name in staying and Group.of(b) == group and b.facts.end_ts == end for b in backups
+            b.name in staying and RetentionGroup.of(b) == group and b.facts.end_ts == end
+            for b in backups
         )
 
 
 @pytest.mark.thorough
 @settings(max_examples=rounds(30, soak=1000))
 @given(repositories(), policies)
-def test_a_second_time_nothing_more_goes(backups: list[BackupSummary], policy: Policy) -> None:
+def test_a_second_time_nothing_more_goes(
+    backups: list[BackupSummary], policy: RetentionPolicy
+) -> None:
     staying = kept(backups, policy)
     left = [backup for backup in backups if backup.name in staying]
     assert kept(left, policy) == staying
@@ -278,7 +287,7 @@ def test_an_end_that_had_not_come_does_not_make_a_backup_newer():
     made = START.timestamp()
     ahead = backup("ahead", None, 30, through=ts(-1), created=made)
     later = backup("later", None, 1, through=ts(-1), created=made + 2 * HOUR)
-    assert kept([ahead, later], Policy(last=1)) == ["later"]
+    assert kept([ahead, later], RetentionPolicy(last=1)) == ["later"]
     assert Chains("local:///r", [ahead, later]).find("latest") == later
 
 
@@ -291,10 +300,12 @@ def test_the_later_state_of_a_store_is_newer_whatever_the_clock_said():
         return backup(name, None, end, through=ts(-1), created=made + end * HOUR, sequences=state)
 
     first, second = of_state("first", 30, 100), of_state("second", 1, 101)
-    assert kept([first, second], Policy(last=1)) == ["second"]
+    assert kept([first, second], RetentionPolicy(last=1)) == ["second"]
     assert Chains("local:///r", [first, second]).find("latest") == second
     # Sequence numbers of different stores cannot be compared.
-    assert kept([first, of_state("second", 1, 101, store_id=2)], Policy(last=1)) == ["first"]
+    assert kept([first, of_state("second", 1, 101, store_id=2)], RetentionPolicy(last=1)) == [
+        "first"
+    ]
     # A backup of an earlier timestamp is missing commits, however late it was taken.
     older = structs.replace(second, facts=structs.replace(second.facts, through=ts(-2)))
-    assert kept([first, older], Policy(last=1)) == ["first"]
+    assert kept([first, older], RetentionPolicy(last=1)) == ["first"]

@@ -14,7 +14,7 @@ import pytest
 
 from bkctl.errors import CancelledError
 from bkctl.restore import as_new
-from bkctl.restore.same_tables import Scope
+from bkctl.restore.same_tables import OverwriteScope
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 from bkctl.tikv.transaction import Transaction
@@ -159,18 +159,18 @@ def test_writers_that_do_not_rest_are_told(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
-    load = as_new._Run._load
+    load = as_new._OverwriteRun._load
 
     def load_among_others(run: Any, *given: Any) -> int:
         ts = load(run, *given)
         write(cluster, {b"k03": b"theirs"})
         return ts
 
-    monkeypatch.setattr(as_new._Run, "_load", load_among_others)
+    monkeypatch.setattr(as_new._OverwriteRun, "_load", load_among_others)
     done = put_back(cluster)
     assert done.code == 1
     assert "1 keys are not as in the backup, as others wrote to them meanwhile" in done.stderr
-    monkeypatch.setattr(as_new._Run, "_load", load)
+    monkeypatch.setattr(as_new._OverwriteRun, "_load", load)
     assert put_back(cluster).code == 0
     assert len(cluster.contents()) == 30
 
@@ -199,7 +199,7 @@ def test_an_interrupt_leaves_no_locks(cluster: Cluster, monkeypatch: pytest.Monk
         locked.append(len(cluster.locks()))
         raise CancelledError(15)
 
-    monkeypatch.setattr(Scope, "check", interrupt)
+    monkeypatch.setattr(OverwriteScope, "check", interrupt)
     assert put_back(cluster).code == 143
     assert (locked, cluster.locks()) == ([18], {})
     assert cluster.contents() == before
@@ -208,7 +208,9 @@ def test_an_interrupt_leaves_no_locks(cluster: Cluster, monkeypatch: pytest.Monk
 def test_a_signal_does_not_break_a_commit_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Scope, "check", lambda scope, now: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(
+        OverwriteScope, "check", lambda scope, now: signal.raise_signal(signal.SIGTERM)
+    )
     assert put_back(cluster).code == 0
     assert (cluster.locks(), cluster.contents()) == ({}, _BEFORE)
 

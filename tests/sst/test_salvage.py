@@ -19,14 +19,14 @@ from rocksdict import (
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format import BlockHandle
 from bkctl.sst.reader import SstReader
-from bkctl.sst.salvage import Damage, LostBlock, Patch, find_damage
+from bkctl.sst.salvage import CorruptBlocks, LostBlock, Patch, find_damage
 from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import BytesReader
 
 RECORDS = records(3000)
 
 
-def salvaged(data: bytes) -> tuple[Damage, bytes]:
+def salvaged(data: bytes) -> tuple[CorruptBlocks, bytes]:
     """What was lost, and the file with that written over."""
     reader = BytesReader(data)
     damage = find_damage(reader, "x.sst", RECORDS[0][0])
@@ -71,7 +71,7 @@ def test_all_but_damaged_blocks_is_read(
         block_size=block_size,
     )
     sound = path.read_bytes()
-    assert salvaged(sound) == (Damage(()), sound)
+    assert salvaged(sound) == (CorruptBlocks(()), sound)
     blocks = list(SstReader(BytesReader(sound), "x.sst").blocks())
     rng = random.Random(version)
     for _ in range(20):
@@ -158,7 +158,7 @@ def test_a_damaged_filter_costs_no_key(tmp_path: Path, is_partitioned: bool) -> 
         data[handle.offset + handle.size // 2] ^= 8
     damage, patched = salvaged(bytes(data))
     assert (damage.blocks, damage.filters) == ((), tuple(filters))
-    assert salvaged(patched) == (Damage(()), patched)
+    assert salvaged(patched) == (CorruptBlocks(()), patched)
     path.write_bytes(patched)
     options, table = Options(raw_mode=True), BlockBasedOptions()
     tune(table)

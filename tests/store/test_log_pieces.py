@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.store.encrypted_writer import log_pieces
 from bkctl.store.flush import flush_logs
-from bkctl.store.manifest import Family, ManifestState, read_manifest
+from bkctl.store.manifest import ColumnFamily, ManifestState, read_manifest
 
 STATE = ManifestState(
     live_files=(),
@@ -18,7 +18,7 @@ STATE = ManifestState(
     min_log_number=3,
     last_sequence=10,
     known_numbers=frozenset({40}),
-    family_logs=(Family(0, "default", 3), Family(6, "write", 5)),
+    family_logs=(ColumnFamily(0, "default", 3), ColumnFamily(6, "write", 5)),
 )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.snapshot import Snapshot
+from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.archive.br_tables import TablesArchive
@@ -64,7 +64,9 @@ def pairs_of(repository: Path, name: str) -> list[tuple[bytes, bytes]]:
     """All pairs of a backup, of all its files."""
     with open_storage(parse_storage(str(repository))) as storage:
         backup_dir = BackupDir(storage, name)
-        return list(Snapshot(backup_dir, backup_dir.read_meta().files).pairs(b"", b"\xff" * 20))
+        return list(
+            BackupSnapshot(backup_dir, backup_dir.read_meta().files).pairs(b"", b"\xff" * 20)
+        )
 
 
 def opened(path: Path, **options: Any) -> tuple[TikvStore, MadeTidb]:

@@ -4,7 +4,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from bkctl.ui.output import UNLIMITED_WIDTH, Page, Rows, print_csv, print_json, print_json_lists
+from bkctl.ui.output import (
+    UNLIMITED_WIDTH,
+    OutputRows,
+    Page,
+    print_csv,
+    print_json,
+    print_json_lists,
+)
 
 
 def test_json_is_one_document(capsys: pytest.CaptureFixture[str]) -> None:
@@ -14,7 +21,9 @@ def test_json_is_one_document(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_json_lists_are_one_document_an_entry_a_line(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [(1, None, 'a "b" ü\n', "%s"), (1 << 64, -2, "", "\x1b")]
-    print_json_lists([("all %", Rows(("n", "none", "%", 't"'), rows)), ("no", Rows(("n",), ()))])
+    print_json_lists(
+        [("all %", OutputRows(("n", "none", "%", 't"'), rows)), ("no", OutputRows(("n",), ()))]
+    )
     shown = capsys.readouterr().out
     names = ("n", "none", "%", 't"')
     assert json.loads(shown) == {
@@ -34,7 +43,7 @@ def test_lists_are_printed_as_they_come(monkeypatch: pytest.MonkeyPatch) -> None
             lengths.append(len(out.getvalue()))
             yield (number,)
 
-    print_json_lists([("n", Rows(("n",), rows()))])
+    print_json_lists([("n", OutputRows(("n",), rows()))])
     print_csv(("n",), rows())
     assert lengths == sorted(set(lengths))
 

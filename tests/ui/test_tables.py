@@ -5,7 +5,7 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.ui.output import UNLIMITED_WIDTH, Page
-from bkctl.ui.tables import KeyRange, MapProblem, print_plan, print_problems
+from bkctl.ui.tables import KeyRangeCell, MapProblem, print_plan, print_problems
 
 HERE, THERE = Peer(1, 1), Peer(2, 4)
 
@@ -110,8 +110,10 @@ def test_unknown_figures_make_totals_lower_bounds(capsys: pytest.CaptureFixture[
 
 def test_problems_show_their_keys_and_reasons(capsys: pytest.CaptureFixture[str]) -> None:
     problems = [
-        MapProblem("overlap", 5, KeyRange(encode(b"a"), encode(b"b")), "overlapped by region 6"),
-        MapProblem("gap", None, KeyRange(b"not encoded", b""), "no region covers these keys"),
+        MapProblem(
+            "overlap", 5, KeyRangeCell(encode(b"a"), encode(b"b")), "overlapped by region 6"
+        ),
+        MapProblem("gap", None, KeyRangeCell(b"not encoded", b""), "no region covers these keys"),
     ]
     print_problems(Page(UNLIMITED_WIDTH, is_styled=False), problems, is_raw=False)
     lines = capsys.readouterr().out.splitlines()

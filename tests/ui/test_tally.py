@@ -1,6 +1,6 @@
 import pytest
 
-from bkctl.ui.tally import Tally
+from bkctl.ui.tally import ProgressCounters
 from tests.ui.runs import Clock, backup_range
 
 
@@ -10,11 +10,11 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def tally(clock: Clock) -> Tally:
-    return Tally(clock)
+def tally(clock: Clock) -> ProgressCounters:
+    return ProgressCounters(clock)
 
 
-def test_counts_ranges_in_work_until_they_end(tally: Tally) -> None:
+def test_counts_ranges_in_work_until_they_end(tally: ProgressCounters) -> None:
     tally.started(3, None)
     tally.range_started(0, backup_range(1))
     tally.range_started(1, backup_range(2))
@@ -29,27 +29,33 @@ def test_counts_ranges_in_work_until_they_end(tally: Tally) -> None:
     assert not tally.workers
 
 
-def test_a_failure_of_a_range_never_begun_leaves_the_worker_its_own(tally: Tally) -> None:
+def test_a_failure_of_a_range_never_begun_leaves_the_worker_its_own(
+    tally: ProgressCounters,
+) -> None:
     tally.started(2, None)
     tally.range_started(0, backup_range(1))
     tally.range_failed(0, backup_range(2))
     assert list(tally.workers) == [0]
 
 
-def test_unknown_workers_are_no_error(tally: Tally) -> None:
+def test_unknown_workers_are_no_error(tally: ProgressCounters) -> None:
     tally.started(1, 10)
     tally.advanced(7, 1, 1)
     tally.range_done(7, 1, 1)
     assert (tally.kvs, tally.done) == (1, 1)
 
 
-def test_time_left_is_unknown_before_anything_has_passed(tally: Tally, clock: Clock) -> None:
+def test_time_left_is_unknown_before_anything_has_passed(
+    tally: ProgressCounters, clock: Clock
+) -> None:
     tally.started(4, None)
     clock.tick(5)
     assert tally.seconds_left is None
 
 
-def test_time_left_is_measured_in_ranges_without_estimates(tally: Tally, clock: Clock) -> None:
+def test_time_left_is_measured_in_ranges_without_estimates(
+    tally: ProgressCounters, clock: Clock
+) -> None:
     tally.started(4, None)
     clock.tick(10)
     tally.range_started(0, backup_range(1))
@@ -59,7 +65,9 @@ def test_time_left_is_measured_in_ranges_without_estimates(tally: Tally, clock: 
     assert tally.seconds_left == pytest.approx(10)
 
 
-def test_time_left_is_measured_in_keys_where_they_are_estimated(tally: Tally, clock: Clock) -> None:
+def test_time_left_is_measured_in_keys_where_they_are_estimated(
+    tally: ProgressCounters, clock: Clock
+) -> None:
     tally.started(2, 1000)
     tally.range_started(0, backup_range(1, 900))
     tally.range_started(1, backup_range(2, 100))
@@ -70,7 +78,7 @@ def test_time_left_is_measured_in_keys_where_they_are_estimated(tally: Tally, cl
 
 
 def test_a_range_that_yields_little_counts_by_its_estimate_once_done(
-    tally: Tally, clock: Clock
+    tally: ProgressCounters, clock: Clock
 ) -> None:
     tally.started(2, 1000)
     tally.range_started(0, backup_range(1, 500))
@@ -79,7 +87,7 @@ def test_a_range_that_yields_little_counts_by_its_estimate_once_done(
     assert tally.seconds_left == pytest.approx(10)
 
 
-def test_nothing_is_left_when_all_ranges_have_ended(tally: Tally, clock: Clock) -> None:
+def test_nothing_is_left_when_all_ranges_have_ended(tally: ProgressCounters, clock: Clock) -> None:
     tally.started(1, 1000)
     clock.tick(10)
     tally.range_started(0, backup_range(1, 1))
@@ -87,7 +95,7 @@ def test_nothing_is_left_when_all_ranges_have_ended(tally: Tally, clock: Clock) 
     assert tally.seconds_left == 0.0
 
 
-def test_words_say_all_figures(tally: Tally, clock: Clock) -> None:
+def test_words_say_all_figures(tally: ProgressCounters, clock: Clock) -> None:
     tally.started(128, None)
     clock.tick(2)
     for number in range(12):

@@ -17,8 +17,8 @@ from bkctl.maintain.verify.against import (
     compare_segment,
 )
 from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
-from bkctl.maintain.verify.segments import Segment, Snapshot, segments_of
-from bkctl.maintain.verify.tally import Difference
+from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
+from bkctl.maintain.verify.tally import KeyDifference
 from bkctl.mvcc.keys import versioned_key
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.store.database import Database
@@ -26,16 +26,19 @@ from examples.tikv_store import TikvStore
 from tests.archive.made_backups import MadeBackup, Record, put
 
 LONG = b"x" * 300
-TXN = Snapshot(0, 100, is_raw=False)
+TXN = SnapshotSpec(0, 100, is_raw=False)
 
 
 def compare(
-    store: TikvStore, made: MadeBackup, snapshot: Snapshot = TXN, segment: Segment | None = None
+    store: TikvStore,
+    made: MadeBackup,
+    snapshot: SnapshotSpec = TXN,
+    segment: ComparedRange | None = None,
 ) -> Comparison:
     store.close()
     with opened(store.path) as database:
         return compare_segment(
-            segment or Segment(b"", b"", tuple(made.files)),
+            segment or ComparedRange(b"", b"", tuple(made.files)),
             made.backup_dir,
             database,
             snapshot,
@@ -94,14 +97,14 @@ def test_each_way_to_differ_is_told_once_by_key(store: TikvStore, made: MadeBack
     assert compare(store, made) == Comparison(
         8,
         (
-            Difference(b"a", NOT_IN_BACKUP),
-            Difference(b"b", NOT_IN_STORE),
-            Difference(b"c", NOT_EQUAL),
-            Difference(b"d", NOT_EQUAL),
-            Difference(b"e", NOT_EQUAL),
-            Difference(b"f", NOT_IN_BACKUP),
-            Difference(b"g", NOT_IN_STORE),
-            Difference(b"h", NOT_IN_STORE),
+            KeyDifference(b"a", NOT_IN_BACKUP),
+            KeyDifference(b"b", NOT_IN_STORE),
+            KeyDifference(b"c", NOT_EQUAL),
+            KeyDifference(b"d", NOT_EQUAL),
+            KeyDifference(b"e", NOT_EQUAL),
+            KeyDifference(b"f", NOT_IN_BACKUP),
+            KeyDifference(b"g", NOT_IN_STORE),
+            KeyDifference(b"h", NOT_IN_STORE),
         ),
     )
 
@@ -128,14 +131,14 @@ def test_ten_keys_are_named_and_all_are_counted(store: TikvStore, made: MadeBack
 def test_a_range_without_a_file_is_compared_too(store: TikvStore, made: MadeBackup) -> None:
     for raw_key in (b"a", b"b", b"c"):
         commit(store, raw_key)
-    found = compare(store, made, segment=Segment(b"b", b"c", ()))
-    assert found.first == (Difference(b"b", NOT_IN_BACKUP),)
+    found = compare(store, made, segment=ComparedRange(b"b", b"c", ()))
+    assert found.first == (KeyDifference(b"b", NOT_IN_BACKUP),)
 
 
 def test_only_the_segments_part_of_a_file_is_compared(store: TikvStore, made: MadeBackup) -> None:
     commit(store, b"b")
     made.add("write", [put(key, 10) for key in (b"a", b"b", b"c")])
-    assert compare(store, made, segment=Segment(b"b", b"c", tuple(made.files))).total == 0
+    assert compare(store, made, segment=ComparedRange(b"b", b"c", tuple(made.files))).total == 0
 
 
 def test_raw_pairs_are_compared_by_family(store: TikvStore, tmp_path: Path) -> None:
@@ -144,13 +147,13 @@ def test_raw_pairs_are_compared_by_family(store: TikvStore, tmp_path: Path) -> N
         store.put_raw(raw_key, value)
     store.put_raw(b"x", b"other family", "write")
     made.add("default", [(b"za", b"1"), (b"zb", b"3"), (b"zd", b"4")])
-    raw = Snapshot(0, 0, is_raw=True)
+    raw = SnapshotSpec(0, 0, is_raw=True)
     assert compare(store, made, raw) == Comparison(
         3,
         (
-            Difference(b"b", NOT_EQUAL),
-            Difference(b"c", NOT_IN_BACKUP),
-            Difference(b"d", NOT_IN_STORE),
+            KeyDifference(b"b", NOT_EQUAL),
+            KeyDifference(b"c", NOT_IN_BACKUP),
+            KeyDifference(b"d", NOT_IN_STORE),
         ),
     )
 
@@ -188,14 +191,14 @@ def test_segments_are_cut_where_ranges_or_files_begin_and_end() -> None:
     assert segments_of(
         [(b"a", b"c"), (b"e", b"f")], [high, low, values, other], ("write", "default")
     ) == [
-        Segment(b"a", b"b", ()),
-        Segment(b"b", b"c", (low, values)),
-        Segment(b"c", b"d", (low, values)),
-        Segment(b"e", b"f", ()),
-        Segment(b"x", b"", (high,)),
+        ComparedRange(b"a", b"b", ()),
+        ComparedRange(b"b", b"c", (low, values)),
+        ComparedRange(b"c", b"d", (low, values)),
+        ComparedRange(b"e", b"f", ()),
+        ComparedRange(b"x", b"", (high,)),
     ]
     assert segments_of([], [], ("write",)) == []
-    assert segments_of([(b"", b"")], [], ("write",)) == [Segment(b"", b"", ())]
+    assert segments_of([(b"", b"")], [], ("write",)) == [ComparedRange(b"", b"", ())]
 
 
 bounds = st.binary(max_size=2)

@@ -14,9 +14,9 @@ from bkctl.backup.proof import Proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
-from bkctl.maintain.verify.causes import Cause
+from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
-from bkctl.maintain.verify.tally import Difference, Differences, Since
+from bkctl.maintain.verify.tally import Differences, KeyDifference, Since
 from bkctl.mvcc.keys import encode_ts
 from bkctl.repository.reading import open_chain
 from bkctl.storage.url import open_storage, parse_storage
@@ -72,8 +72,8 @@ def test_a_row_whose_delete_record_was_collected_is_told(chain: Chain) -> None:
     assert verified.status == "differs"
     found = verified.differences
     assert found is not None
-    assert found.first == (Difference(b"gone", NOT_IN_STORE, Cause.COLLECTED),)
-    assert (found.total, found.causes) == (1, {Cause.COLLECTED: 1})
+    assert found.first == (KeyDifference(b"gone", NOT_IN_STORE, DifferenceCause.COLLECTED),)
+    assert (found.total, found.causes) == (1, {DifferenceCause.COLLECTED: 1})
 
 
 def test_a_row_that_came_in_with_an_old_timestamp_is_told(chain: Chain) -> None:
@@ -86,11 +86,11 @@ def test_a_row_that_came_in_with_an_old_timestamp_is_told(chain: Chain) -> None:
     chain.back_up("next", 200)
     found = chain.differences("next")
     assert found.first == (
-        Difference(b"import", NOT_IN_BACKUP, Cause.LATE),
-        Difference(b"kept", NOT_IN_STORE, Cause.LATE),
-        Difference(b"over", NOT_EQUAL, Cause.LATE),
+        KeyDifference(b"import", NOT_IN_BACKUP, DifferenceCause.LATE),
+        KeyDifference(b"kept", NOT_IN_STORE, DifferenceCause.LATE),
+        KeyDifference(b"over", NOT_EQUAL, DifferenceCause.LATE),
     )
-    assert found.causes == {Cause.LATE: 3}
+    assert found.causes == {DifferenceCause.LATE: 3}
 
 
 def test_what_the_newest_backup_lacks_of_its_own_time_is_told(chain: Chain) -> None:
@@ -99,7 +99,7 @@ def test_what_the_newest_backup_lacks_of_its_own_time_is_told(chain: Chain) -> N
     chain.back_up("next", 200)
     chain.commit(b"b", 150)
     found = chain.differences("next")
-    assert found.first == (Difference(b"b", NOT_IN_BACKUP, Cause.MISSED),)
+    assert found.first == (KeyDifference(b"b", NOT_IN_BACKUP, DifferenceCause.MISSED),)
 
 
 def test_what_was_collected_since_is_no_difference(chain: Chain) -> None:
@@ -133,7 +133,7 @@ def test_what_was_collected_before_is_a_difference_whatever_came_later(chain: Ch
     chain.back_up("next", 200)
     chain.commit(b"a", 210, b"again")
     found = chain.differences("next", 150)
-    assert found.causes == {Cause.COLLECTED: 2}
+    assert found.causes == {DifferenceCause.COLLECTED: 2}
     assert not found.since
     since = chain.differences("next").since
     assert (since.changed, since.gone) == (1, 1)
@@ -215,7 +215,7 @@ def test_an_encrypted_chain(tmp_path: Path) -> None:
     chain.back_up("next", 200)
     assert chain.differences("next") == NONE
     chain.commit(b"old", 50)
-    assert chain.differences("next").causes == {Cause.LATE: 1}
+    assert chain.differences("next").causes == {DifferenceCause.LATE: 1}
 
 
 def test_a_region_that_was_taken_from_a_minority_is_the_cause(
@@ -229,7 +229,7 @@ def test_a_region_that_was_taken_from_a_minority_is_the_cause(
     name = next((chain.repository / "full").glob("*.sst")).name
     region = int(name.split("_")[1])
     edit_report(chain.repository / "full", {"minority": [region]})
-    assert chain.differences("next").causes == {Cause.MINORITY: 1}
+    assert chain.differences("next").causes == {DifferenceCause.MINORITY: 1}
 
 
 def test_what_was_taken_before_it_was_committed_is_the_cause(
@@ -244,7 +244,7 @@ def test_what_was_taken_before_it_was_committed_is_the_cause(
     region = int(next((chain.repository / "full").glob("*.sst")).name.split("_")[1])
     replica = {"region_id": region, "replica": "unknown", "applied": 7, "commit": 6}
     edit_report(chain.repository / "full", {"replicas": [replica]})
-    assert chain.differences("next").causes == {Cause.UNCOMMITTED: 1}
+    assert chain.differences("next").causes == {DifferenceCause.UNCOMMITTED: 1}
 
 
 class History:
@@ -331,8 +331,8 @@ def test_raw_pairs_of_a_base_are_compared_too(tmp_path: Path) -> None:
     chain.put(b"a", None)
     chain.put(b"c", b"changed")
     assert chain.differences("next").first == (
-        Difference(b"a", NOT_IN_STORE, Cause.UNKNOWN),
-        Difference(b"c", NOT_EQUAL, Cause.UNKNOWN),
+        KeyDifference(b"a", NOT_IN_STORE, DifferenceCause.UNKNOWN),
+        KeyDifference(b"c", NOT_EQUAL, DifferenceCause.UNKNOWN),
     )
 
 
@@ -365,8 +365,8 @@ def test_versioned_raw_pairs_tell_the_same_as_rows(tmp_path: Path) -> None:
     chain.put(b"d", b"later\0", at[6])
     found = chain.differences("next")
     assert found.first == (
-        Difference(b"r\0\0\0c", NOT_IN_STORE, Cause.COLLECTED),
-        Difference(b"r\0\0\0late", NOT_IN_BACKUP, Cause.LATE),
+        KeyDifference(b"r\0\0\0c", NOT_IN_STORE, DifferenceCause.COLLECTED),
+        KeyDifference(b"r\0\0\0late", NOT_IN_BACKUP, DifferenceCause.LATE),
     )
     chain.put(b"d", None, at[1])
     found = chain.differences("next", at[7])

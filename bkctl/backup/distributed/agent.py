@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.distributed.messages import Parcel, Question, Refused
-from bkctl.backup.distributed.store import Store
+from bkctl.backup.distributed.store import WorkerStore
 from bkctl.backup.task import RangeJob
 from bkctl.backup.workers import run_range_job
 from bkctl.errors import BkctlError, CancelledError
@@ -53,7 +53,7 @@ class Agent:
         self._parent = os.getppid()
         self._inbox: deque[tuple[int, RangeJob | Question]] = deque()
         self._is_cancelled = self._is_alone = False
-        self.store = Store(self._must_stop)
+        self.store = WorkerStore(self._must_stop)
 
     def serve(self) -> None:
         """Do all that is asked for."""

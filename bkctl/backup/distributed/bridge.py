@@ -49,7 +49,7 @@ class About(Struct, frozen=True):
     worker_id: str
 
 
-class Agent:
+class AgentProcess:
     """An agent's process, as the worker has it."""
 
     def __init__(self, processes: int) -> None:
@@ -128,7 +128,7 @@ class Lease:
     `agent` is None where none could be started.
     """
 
-    def __init__(self, agent: Agent | None) -> None:
+    def __init__(self, agent: AgentProcess | None) -> None:
         self.agent = agent
 
     def __reduce__(self) -> Any:
@@ -151,7 +151,7 @@ def open_agent(worker_id: str, processes: int) -> Lease:
 
     if get_worker().id == worker_id:
         with contextlib.suppress(OSError):
-            return Lease(Agent(processes))
+            return Lease(AgentProcess(processes))
     return Lease(None)
 
 
@@ -204,13 +204,13 @@ async def close(lease_keys: Sequence[str], dask_worker: Any) -> None:
         await asyncio.get_running_loop().run_in_executor(None, agent.wait)
 
 
-def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[Agent]:
+def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess]:
     """Those that are there, of leases by their keys in Dask."""
     leases = [dask_worker.data[key] for key in lease_keys if key in dask_worker.data]
     return [lease.agent for lease in leases if lease.agent is not None]
 
 
-def _next(agent: Agent, waiting: queue.SimpleQueue[Any], due: float = math.inf) -> Any:
+def _next(agent: AgentProcess, waiting: queue.SimpleQueue[Any], due: float = math.inf) -> Any:
     """What comes next, None once the agent has ended; it ends with its Dask worker.
 
     Raises queue.Empty where nothing comes until `due`.

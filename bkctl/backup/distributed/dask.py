@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.changes import Changes
 from bkctl.backup.distributed.cluster_file import ClusterStore
-from bkctl.backup.distributed.locks import Decisions, decide_locks
+from bkctl.backup.distributed.locks import RemoteLockDecisions, decide_locks
 from bkctl.backup.distributed.opening import Readers, how_to_start, open_remote, open_source
 from bkctl.backup.distributed.remote import RemoteAgent, RemoteSource
 from bkctl.backup.distributed.scheduler import DaskWorker, Scheduler, WorkerLostError, beside
@@ -67,7 +67,7 @@ class DaskExecutor:
         self._writers: set[int] = set()
         self._stopped_at: float | None = None
         self._rate_share = 1
-        self._decisions: Decisions | None = None
+        self._decisions: RemoteLockDecisions | None = None
 
     # What an Executor does.
 

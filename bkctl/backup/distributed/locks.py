@@ -19,7 +19,7 @@ from bkctl.mvcc.presume import Home
 from bkctl.regions.plan import BackupRange
 
 
-class Decisions:
+class RemoteLockDecisions:
     """Locks that are decided, by the views that they lie in; each view's are in key order."""
 
     def __init__(self, by_view: Sequence[Sequence[DecidedLock]]) -> None:
@@ -41,7 +41,7 @@ def decide_locks(
     ranges: Sequence[BackupRange],
     end_ts: int,
     routes: Sequence[BackupRange] | None,
-) -> Decisions:
+) -> RemoteLockDecisions:
     """Decide the locks that block a snapshot in ranges; those that nobody can are left out.
 
     `routes` are where keys count, in a dead cluster (`bkctl.mvcc.presume`).
@@ -52,7 +52,7 @@ def decide_locks(
         locks = source.blocking_locks(list(map(span_of, own)), end_ts) if own else []
         found = (decider.decide(decode_data_key(key), parse_lock(value)) for key, value in locks)
         decided.append(sorted(filter(None, found), key=lambda lock: lock.key))
-    return Decisions(decided)
+    return RemoteLockDecisions(decided)
 
 
 def _home(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> Home:

@@ -13,7 +13,7 @@ from bkctl.backup.changes import Changes
 from bkctl.backup.distributed import bridge
 from bkctl.backup.distributed.messages import Parcel, Question, Refused
 from bkctl.backup.distributed.scheduler import DaskWorker, Scheduler
-from bkctl.backup.distributed.store import Store
+from bkctl.backup.distributed.store import WorkerStore
 from bkctl.backup.task import RangeJob
 from bkctl.cluster.choice import Choice
 from bkctl.cluster.raft.replica_status import ReplicaStatus
@@ -56,7 +56,7 @@ class RemoteAgent:
         self.place = str(self._lease.key)
 
     def ask(
-        self, method: Callable[Concatenate[Store, _P], _T], *args: _P.args, **_: _P.kwargs
+        self, method: Callable[Concatenate[WorkerStore, _P], _T], *args: _P.args, **_: _P.kwargs
     ) -> _T:
         """What a method of its store returns; raises what that raises, WorkerLostError."""
         address, question = self.worker.address, Parcel(Question(method, args))
@@ -105,20 +105,20 @@ class RemoteSource:
         self.agent, self.place = agent, agent.place
         # Warnings of another machine's key files stay there.
         options = replace(options, warn=_say_nothing)
-        self.has_log = agent.ask(Store.open, options, agent.place)
+        self.has_log = agent.ask(WorkerStore.open, options, agent.place)
         self._decided: list[Mapping[int, int]] = []
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        return self.agent.ask(Store.read)
+        return self.agent.ask(WorkerStore.read)
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """What was decided is remembered."""
         self._decided.append(dict(decided or {}))
-        return self.agent.ask(Store.apply, self._decided[-1])
+        return self.agent.ask(WorkerStore.apply, self._decided[-1])
 
     def finish(self) -> None:
         """The store is ready after it. Raises SourceError for another store's."""
-        facts = self._facts = self.agent.ask(Store.finish)
+        facts = self._facts = self.agent.ask(WorkerStore.finish)
         if facts.ident.store_id != self.agent.store:
             raise SourceError(
                 f"store {self.agent.store} on {self.agent.host}: {facts.path} is store "
@@ -149,10 +149,10 @@ class RemoteSource:
         require_families(self.path, self._facts.families, families)
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        yield from self.agent.ask(Store.region_records)
+        yield from self.agent.ask(WorkerStore.region_records)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Pairs:
-        return self.agent.ask(Store.records, family, lower, upper)
+        return self.agent.ask(WorkerStore.records, family, lower, upper)
 
     def get(self, family: str, key: bytes) -> bytes | None:
         found = self.records(family, key, key + b"\0")
@@ -164,13 +164,13 @@ class RemoteSource:
         return _Taken(self.records(family, lower, upper))
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        return self.agent.ask(Store.without, tuple(files))
+        return self.agent.ask(WorkerStore.without, tuple(files))
 
     def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
-        return self.agent.ask(Store.find_changes, tuple(ranges), start_ts, end_ts)
+        return self.agent.ask(WorkerStore.find_changes, tuple(ranges), start_ts, end_ts)
 
     def blocking_locks(self, spans: Sequence[tuple[bytes, bytes]], end_ts: int) -> Pairs:
-        return self.agent.ask(Store.blocking_locks, spans, end_ts)
+        return self.agent.ask(WorkerStore.blocking_locks, spans, end_ts)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
         raise UsageError(f"{name}: no such file goes to other machines")

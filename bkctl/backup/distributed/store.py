@@ -25,7 +25,7 @@ from bkctl.store.source import SourceOptions
 from bkctl.store.titan.manifest import BlobFileMeta
 
 
-class StoreFacts(Struct, frozen=True):
+class RemoteStoreFacts(Struct, frozen=True):
     """What a store that is ready says of itself; see `bkctl.cluster.raft.open_store.OpenStore`."""
 
     ident: StoreIdent
@@ -43,7 +43,7 @@ class StoreFacts(Struct, frozen=True):
     written_at: float
 
 
-class Store:
+class WorkerStore:
     """Nothing can be asked before `open`; its methods raise BkctlError."""
 
     _source: RaftSource
@@ -78,7 +78,7 @@ class Store:
         assert self._replayer is not None
         return self._replayer.apply(decided)
 
-    def finish(self) -> StoreFacts:
+    def finish(self) -> RemoteStoreFacts:
         """The store is ready after it."""
         source = self._source
         if self._replayer is not None:
@@ -87,7 +87,7 @@ class Store:
         source.finish_opening()
         if not source.options.point_in_time:
             refuse_forgotten_files(source)
-        return StoreFacts(
+        return RemoteStoreFacts(
             ident=source.ident,
             path=source.path,
             db_dir=source.db_dir,

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import State
+from bkctl.backup.fleet.state import PartState
 from bkctl.backup.wait import Timeout
 from bkctl.cluster.election import Candidate
 from bkctl.cluster.raft.replica_status import ReplicaStatus
@@ -28,25 +28,30 @@ _LOOKS = 8
 # So long a majority waits for the others: whoever comes late may count instead.
 _GRACE_SECONDS = 60.0
 
-Make = Callable[[tuple[ReplicaStatus, ...], Mapping[int, int]], State]
+Make = Callable[[tuple[ReplicaStatus, ...], Mapping[int, int]], PartState]
 """Makes the state of replicas, and of what is decided."""
 
 
-class Records(Protocol):
+class PartStateStore(Protocol):
     """Where the parts of one backup record their states."""
 
-    def others(self) -> Sequence[State]:
+    def others(self) -> Sequence[PartState]:
         """What other parts have recorded."""
 
     def others_signature(self) -> object:
         """What is another one once that has changed."""
 
-    def record(self, state: State) -> None:
+    def record(self, state: PartState) -> None:
         """Record a state, in place of the one before."""
 
 
 def hold(
-    candidate: Candidate, make: Make, records: Records, waiting: Waiting, *, allow_minority: bool
+    candidate: Candidate,
+    make: Make,
+    records: PartStateStore,
+    waiting: Waiting,
+    *,
+    allow_minority: bool,
 ) -> Quorum:
     """Apply and record, as long as `waiting` lets it; give what is known in the end.
 
@@ -90,7 +95,7 @@ class Waiting:
         """Whether those who are not needed have had time enough to come."""
         return self._timeout is None or self._timeout.clock() >= self._grace_until
 
-    def for_change(self, records: Records, signature: object) -> bool:
+    def for_change(self, records: PartStateStore, signature: object) -> bool:
         """Wait until others have recorded something, perhaps; False once the time is up."""
         timeout = self._timeout
         if timeout is None:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import State
+from bkctl.backup.fleet.state import PartState
 from bkctl.backup.resume import whole_of_records
 from bkctl.backup.run import RunResult
 from bkctl.backup.spans import Span, by_view, finished_span, left_of, span_of, whole_of
@@ -74,7 +74,7 @@ class _Own:
         self,
         parts_folder: PartsFolder,
         quorum: Quorum,
-        state: State,
+        state: PartState,
         ranges: list[BackupRange],
         has_plain_keys: bool,
     ) -> None:

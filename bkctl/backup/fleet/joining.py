@@ -20,7 +20,7 @@ from bkctl.backup.backup import (
 from bkctl.backup.fleet.election import Waiting, hold
 from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import State, settings_digest
+from bkctl.backup.fleet.state import PartState, settings_digest
 from bkctl.backup.follow import Base
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.resume import check_same_settings, claim_info, settings_of
@@ -44,7 +44,7 @@ class Joined(Struct, frozen=True):
     scope: Scope
     base: Base
     folder: PartsFolder
-    state: State
+    state: PartState
     quorum: Quorum
 
 
@@ -78,8 +78,10 @@ class Joining:
             self._joined = self._join(ident, source)
         _, _, records = self._joined
 
-        def make(replica_statuses: tuple[ReplicaStatus, ...], decided: Mapping[int, int]) -> State:
-            return State(
+        def make(
+            replica_statuses: tuple[ReplicaStatus, ...], decided: Mapping[int, int]
+        ) -> PartState:
+            return PartState(
                 ident,
                 replica_statuses,
                 decided,
@@ -189,14 +191,14 @@ class _OwnRecords:
         self._before = self._read_before()
         self._told: set[str] = set()
 
-    def _read_before(self) -> State | None:
+    def _read_before(self) -> PartState | None:
         try:
             return self.folder.read_state(self.store_id)
         except CorruptionError as e:
             self._notify(f"{e}; it is recorded anew")
             return None
 
-    def others(self) -> Sequence[State]:
+    def others(self) -> Sequence[PartState]:
         """Of what other parts recorded, what can be read and is of this backup."""
         found = []
         for store_id in self.folder.store_ids("state"):
@@ -216,7 +218,7 @@ class _OwnRecords:
     def others_signature(self) -> object:
         return self.folder.signature(self.store_id)
 
-    def record(self, state: State) -> None:
+    def record(self, state: PartState) -> None:
         """Raises UsageError for a copy of a store that is older than another one."""
         if self._before is not None:
             refuse_older_copy(self._before, state, self.folder)
@@ -229,7 +231,7 @@ class _OwnRecords:
             self._notify(message)
 
 
-def refuse_older_copy(before: State, state: State, folder: PartsFolder) -> None:
+def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) -> None:
     """Raise UsageError where a store's log is older than its part has recorded, or damaged since.
 
     A log only grows: of two copies of one store the lesser one must not stand for it.

@@ -25,7 +25,7 @@ from bkctl.backup.fleet.election import Waiting
 from bkctl.backup.fleet.joining import Joining
 from bkctl.backup.fleet.parts_folder import PartsFolder, records_of
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import State
+from bkctl.backup.fleet.state import PartState
 from bkctl.backup.job import Claimed, Job, ReadPlan, RunContext
 from bkctl.backup.opening import open_request
 from bkctl.backup.planning import Regions, plan_regions, reads_of
@@ -230,7 +230,7 @@ def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
         yield storage
 
 
-def _plan(job: Job, quorum: Quorum, state: State) -> ReadPlan:
+def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
     """What this store is to read: the ranges of regions whose replica here counts."""
     request, scope = job.request, job.scope
     chosen = quorum.regions
@@ -275,7 +275,7 @@ def _own_cover(plan: Plan, scope: Scope) -> Cover:
 
 
 def _keep(
-    parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: State
+    parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: PartState
 ) -> list[FinishedRange]:
     """What need not be done again: of the same state of its replica, and whole."""
     records: list[FinishedRange] = []
@@ -303,7 +303,7 @@ def _unchanged(brange: BackupRange) -> FinishedRange:
     return FinishedRange(region.id, region.epoch.version, *keys, (), (), brange.as_of)
 
 
-def _what_is_left(quorum: Quorum, state: State) -> Iterator[str]:
+def _what_is_left(quorum: Quorum, state: PartState) -> Iterator[str]:
     """Say what other parts have to do before the backup can be sealed."""
     chosen, own = quorum.regions, quorum.number_of(state.store_id)
     elsewhere: dict[int, int] = {}

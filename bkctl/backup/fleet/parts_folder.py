@@ -15,7 +15,7 @@ import contextlib
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from bkctl.backup.fleet.state import MAX_STATE_BYTES, State, read_digest, read_state
+from bkctl.backup.fleet.state import MAX_STATE_BYTES, PartState, read_digest, read_state
 from bkctl.errors import CorruptionError
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.checkpoint import (
@@ -42,7 +42,7 @@ class PartsFolder:
         """Raise UsageError for a name that cannot be a backup's; touches nothing."""
         self.storage, self.name = storage, name
         self.backup_dir = BackupDir(storage, name)
-        self._read: dict[int, tuple[bytes, State]] = {}
+        self._read: dict[int, tuple[bytes, PartState]] = {}
 
     def store_ids(self, *kinds: str) -> list[int]:
         """The stores of which a `state` is recorded, or a `lock` is held."""
@@ -60,7 +60,7 @@ class PartsFolder:
             if info.name.endswith(".state") and not info.name.endswith(f"/store-{store_id}.state")
         ]
 
-    def read_state(self, store_id: int) -> State | None:
+    def read_state(self, store_id: int) -> PartState | None:
         """What a store's part has recorded; None where there is nothing.
 
         Raises CorruptionError for one that is damaged, or of another store.
@@ -86,7 +86,7 @@ class PartsFolder:
         info = self.storage.stat(self._object(f"store-{store_id}.state"))
         return info.modified * 1000 if info is not None else 0.0
 
-    def write_state(self, state: State) -> None:
+    def write_state(self, state: PartState) -> None:
         """Record a store's state, in place of an earlier one."""
         self.storage.write(self._object(f"store-{state.store_id}.state"), state.encode())
 

@@ -16,8 +16,8 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.fleet.state import State
-from bkctl.cluster.choice import Choice, Replica, choose
+from bkctl.backup.fleet.state import PartState
+from bkctl.cluster.choice import Choice, ReplicaCandidate, choose
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.repository.archive.checkpoint import FinishedRange
 from bkctl.repository.archive.meta import BackupFile
@@ -31,11 +31,11 @@ class Quorum(Struct, frozen=True, dict=True):
     have recorded theirs.
     """
 
-    states: tuple[State, ...]
+    states: tuple[PartState, ...]
     allow_minority: bool
 
     @classmethod
-    def of(cls, states: Iterable[State], *, allow_minority: bool) -> Quorum:
+    def of(cls, states: Iterable[PartState], *, allow_minority: bool) -> Quorum:
         """The quorum of these states; of a store that comes twice, the last one counts."""
         by_store = {state.store_id: state for state in states}
         return cls(tuple(by_store[store_id] for store_id in sorted(by_store)), allow_minority)
@@ -55,7 +55,7 @@ class Quorum(Struct, frozen=True, dict=True):
             return choice
         as_of = self.states[best.number].as_of(choice.region_id)
         alike = [
-            Replica(number, replica_status)
+            ReplicaCandidate(number, replica_status)
             for number in choice.decided
             if self.states[number].as_of(choice.region_id) == as_of
             and (replica_status := self.states[number].by_region[choice.region_id]).has_data
@@ -85,7 +85,7 @@ class Quorum(Struct, frozen=True, dict=True):
             digest.update(f"{region_id} {best} {choice.lacking} {choice.unfit}\n".encode())
         return int.from_bytes(digest.digest()[:8], "big")
 
-    def accepts(self, record: FinishedRange, state: State, region_id: int) -> bool:
+    def accepts(self, record: FinishedRange, state: PartState, region_id: int) -> bool:
         """Whether a range was finished as of that state, and what is presumed in it holds still."""
         as_of = state.as_of(region_id)
         if any(_store_of(file) != state.store_id for file in record.files):

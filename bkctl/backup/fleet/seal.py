@@ -25,9 +25,9 @@ from bkctl.backup.fleet.gathering import Gathered, gather
 from bkctl.backup.fleet.joining import is_over
 from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.settings import Settings, read_settings
-from bkctl.backup.fleet.state import State
-from bkctl.backup.follow import Base, Subject, find_base
+from bkctl.backup.fleet.settings import PartSettings, read_settings
+from bkctl.backup.fleet.state import PartState
+from bkctl.backup.follow import BackupIdentity, Base, find_base
 from bkctl.backup.outcome import errors_of, with_figures
 from bkctl.backup.planning import Regions, plan_regions
 from bkctl.backup.replica_statuses import chosen_notes
@@ -102,7 +102,7 @@ class _Sealing:
     """One attempt to seal."""
 
     def __init__(
-        self, folder: PartsFolder, settings: Settings, begun: float, allow_gaps: bool
+        self, folder: PartsFolder, settings: PartSettings, begun: float, allow_gaps: bool
     ) -> None:
         self._folder, self._settings = folder, settings
         self._begun, self._allow_gaps = begun, allow_gaps
@@ -129,9 +129,9 @@ class _Sealing:
             return self._refused(report)
         return SealOutcome(self._publish(report, gathered, quorum, lock), ())
 
-    def _states(self) -> list[State]:
+    def _states(self) -> list[PartState]:
         """All states; what is wrong with any is told."""
-        found: list[State] = []
+        found: list[PartState] = []
         store_ids = self._folder.store_ids("state")
         if not store_ids:
             self._amiss.add("no part of it has recorded anything yet")
@@ -150,7 +150,7 @@ class _Sealing:
             found.append(state)
         return found
 
-    def _problem(self, state: State, before: list[State]) -> str:
+    def _problem(self, state: PartState, before: list[PartState]) -> str:
         """Why a state does not fit; empty if it does."""
         settings = self._settings
         if state.settings != settings.digest:
@@ -176,12 +176,12 @@ class _Sealing:
             )
             self._amiss.remedies[store_id] = self._again(state)
 
-    def _base(self, states: list[State]) -> Base | None:
+    def _base(self, states: list[PartState]) -> Base | None:
         """What an incremental backup builds on, if that is still what it would."""
         settings = self._settings
         if not settings.base:
             return Base(settings.start_ts, "", "")
-        subject = Subject(
+        subject = BackupIdentity(
             0,
             settings.cluster_id,
             settings.window,
@@ -246,7 +246,7 @@ class _Sealing:
     def _add(self, region_id: int, keys: tuple[bytes, bytes], kind: str, message: str) -> None:
         self._amiss.errors.append(RangeError(region_id, *keys, kind, message))
 
-    def _again(self, state: State) -> str:
+    def _again(self, state: PartState) -> str:
         return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
 
     def _first(self, store_id: int) -> str:
@@ -315,7 +315,7 @@ class _Sealing:
             told += self._told_by(state, own)
         return Through.of(told).told(cover.covered)
 
-    def _told_by(self, state: State, own: KeySet) -> Iterator[tuple[int, KeySet]]:
+    def _told_by(self, state: PartState, own: KeySet) -> Iterator[tuple[int, KeySet]]:
         """What a part says of its `own` keys; of what it says nothing of, nobody knows."""
         report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}
@@ -418,7 +418,7 @@ def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _P
     return f"bkctl backup --part {shlex.join(words)}"
 
 
-def run_again(state: State, settings: Mapping[str, object], url: str, name: str) -> str:
+def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
     """What to run for a store whose part is known."""
     command = command_of(settings, url, name, state.db or _PLACE)
     return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"

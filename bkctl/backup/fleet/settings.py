@@ -20,7 +20,7 @@ _MAX_KEY = 32 << 10
 _Text = Annotated[str, Meta(max_length=1024)]
 
 
-class Settings(Struct, frozen=True):
+class PartSettings(Struct, frozen=True):
     """What the parts were asked for; `all` is that as it was written down.
 
     Keys are raw user keys, `family` is the column family of raw ones and else empty.
@@ -56,7 +56,7 @@ class Settings(Struct, frozen=True):
         return has_plain_keys(self.mode == "raw", api_version)
 
 
-def read_settings(parts_folder: PartsFolder) -> Settings:
+def read_settings(parts_folder: PartsFolder) -> PartSettings:
     """Read them; UsageError where no backup of that name is to be sealed, CorruptionError."""
     backup_dir = parts_folder.backup_dir
     if backup_dir.is_complete():
@@ -84,8 +84,8 @@ def read_settings(parts_folder: PartsFolder) -> Settings:
         ) from None
 
 
-def _parse(settings: dict[str, Any]) -> Settings:
-    found = convert({**settings, "all": settings}, Settings)
+def _parse(settings: dict[str, Any]) -> PartSettings:
+    found = convert({**settings, "all": settings}, PartSettings)
     if max(len(found.start_key), len(found.end_key)) > _MAX_KEY:
         raise ValueError("no key")
     if found.start_ts > found.end_ts or b"" < found.end_key <= found.start_key:

@@ -44,7 +44,7 @@ _Text = Annotated[str, Meta(max_length=_MAX_TEXT)]
 AsOf = tuple[int, ...]
 
 
-class State(Struct, frozen=True):
+class PartState(Struct, frozen=True):
     """A store as its part has recorded it; `ident` and `region_records` are as of that.
 
     `pinned_ms` is in milliseconds since 1970, by the clock of `host`; `decided` is by region.
@@ -135,7 +135,7 @@ class _Region(ReplicaStatus, frozen=True, kw_only=True):
             raise ValueError("a key is too long")
 
 
-class _Document(Struct, frozen=True):
+class _StateDocument(Struct, frozen=True):
     format: Count
     store_id: Count
     cluster_id: Count
@@ -160,7 +160,7 @@ def read_digest(stored: StoredObject, where: str) -> bytes:
     return stored.part(0, _DIGEST_SIZE).take(_DIGEST_SIZE)
 
 
-def read_state(stored: StoredObject, where: str) -> State:
+def read_state(stored: StoredObject, where: str) -> PartState:
     """Read a state; `where` says in errors what it is. Raises CorruptionError."""
     known = read_digest(stored, where)
     digest = hashlib.sha256()
@@ -171,13 +171,13 @@ def read_state(stored: StoredObject, where: str) -> State:
     if known != digest.hexdigest().encode() + b"\n":
         raise CorruptionError(f"{where}: is damaged (its checksum is wrong)")
     body = stored.part(_DIGEST_SIZE, stored.size)
-    document = read_struct(body, _Document, where, stored.size, shape=_shaped)
+    document = read_struct(body, _StateDocument, where, stored.size, shape=_shaped)
     if document.format != _FORMAT:
         raise CorruptionError(f"{where}: format {document.format} is not known; use a newer bkctl")
     if document.api_version not in API_NAMES:
         raise CorruptionError(f"{where}: API version {document.api_version} is not known")
     regions = {region.region_id: region for region in document.regions}
-    return State(
+    return PartState(
         StoreIdent(document.cluster_id, document.store_id, document.api_version),
         tuple(regions.values()),
         {each.region_id: each.decided for each in regions.values() if each.decided is not None},

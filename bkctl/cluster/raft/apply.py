@@ -33,7 +33,7 @@ _COMMIT_MERGE = raft_cmdpb_pb2.CommitMerge
 _Merge = raft_cmdpb_pb2.CommitMergeRequest
 
 
-class Progress(Struct):
+class ApplyProgress(Struct):
     """What came of a region: where it stood, how far its log was applied, and what it is now.
 
     `log_position` is None where there was no log to apply. `trouble` says why not all could be
@@ -92,10 +92,10 @@ class Applier:
         self._log, self._replicas = log, replicas
         self._how_far, *self._later = passes
         self._writer = Writer(kv, find_sst)
-        self._progress: dict[int, Progress] = {}
+        self._progress: dict[int, ApplyProgress] = {}
         self._in_work: set[int] = set()
 
-    def apply_all(self) -> Iterator[Progress]:
+    def apply_all(self) -> Iterator[ApplyProgress]:
         """Apply all regions' logs, and write down what they are then.
 
         Yields what came of each, in no order; what is wrong with one is in that. One may come
@@ -125,7 +125,7 @@ class Applier:
             progress.through = self._through(progress)
             yield progress
 
-    def _through(self, progress: Progress) -> int | None:
+    def _through(self, progress: ApplyProgress) -> int | None:
         if not progress.above or progress.log_position is None:
             return None
         replica = progress.replica
@@ -163,7 +163,7 @@ class Applier:
 
     def _begin(self, replica: Replica) -> _Steps:
         """Find where a region stands, and apply its log as far as it goes."""
-        progress = self._progress[replica.region.id] = Progress(replica)
+        progress = self._progress[replica.region.id] = ApplyProgress(replica)
         try:
             replica.check_own_peer()
             if replica.has_log:
@@ -173,7 +173,7 @@ class Applier:
             progress.trouble = e
         return self._go_on(progress)
 
-    def _go_on(self, progress: Progress, merge: _Merge | None = None) -> _Steps:
+    def _go_on(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
         """Apply a region's log as far as it goes, or as far as its merge needs it."""
         if progress.trouble is not None or progress.log_position is None:
             return
@@ -190,7 +190,7 @@ class Applier:
             self._in_work.discard(region_id)
 
     def _apply_up_to(
-        self, progress: Progress, log_position: LogPosition, limit: int | None
+        self, progress: ApplyProgress, log_position: LogPosition, limit: int | None
     ) -> _Steps:
         """Apply up to `limit`, or as far as it goes."""
         replica = progress.replica
@@ -206,7 +206,7 @@ class Applier:
             if limit is None:
                 end = self._how_far(replica, log_position)
 
-    def _take(self, progress: Progress, entry: eraftpb_pb2.Entry) -> _Merge | None:
+    def _take(self, progress: ApplyProgress, entry: eraftpb_pb2.Entry) -> _Merge | None:
         """Apply an entry, but for one that merges another region: that is given back."""
         replica = progress.replica
         if entry.index != replica.applied + 1:
@@ -253,7 +253,7 @@ class Applier:
                 Replica(region, replica.store_id, apply_state=state, is_changed=True)
             )
 
-    def _merge(self, progress: Progress, merge: _Merge, entry: eraftpb_pb2.Entry) -> _Steps:
+    def _merge(self, progress: ApplyProgress, merge: _Merge, entry: eraftpb_pb2.Entry) -> _Steps:
         """Apply an entry that merges another region, once that has come as far as it needs."""
         replica, source_id = progress.replica, merge.source.id
         if source_id in self._in_work:
@@ -275,7 +275,9 @@ class Applier:
             raise _damage(replica, entry, f"it {e}") from None
         progress.took(entry)
 
-    def _catch_up(self, progress: Progress, log_position: LogPosition, merge: _Merge) -> _Steps:
+    def _catch_up(
+        self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
+    ) -> _Steps:
         """Bring a merge's source as far as the merge says, by its own log and what that carries.
 
         What the merge carries counts from the first entry of it on, but for what is known to be
@@ -307,7 +309,9 @@ class Applier:
                 "back up another replica"
             )
 
-    def _check_agreed(self, progress: Progress, log_position: LogPosition, merge: _Merge) -> None:
+    def _check_agreed(
+        self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
+    ) -> None:
         """Raise CorruptionError if others were applied already than those that a merge carries."""
         replica = progress.replica
         known = max(log_position.commit, log_position.applied, progress.agreed)

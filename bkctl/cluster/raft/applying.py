@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
-from bkctl.cluster.raft.apply import Applier, HowFar, Progress
+from bkctl.cluster.raft.apply import Applier, ApplyProgress, HowFar
 from bkctl.cluster.raft.engine import PinnedRaftEngine
 from bkctl.cluster.raft.locate import EnginePlace, RocksPlace
 from bkctl.cluster.raft.log import PinnedRaftLog, RaftLog, StoreKey
-from bkctl.cluster.raft.log_file import FileReader, OpenFile, PlainFile
+from bkctl.cluster.raft.log_file import LogFileReader, OpenFile, PlainFile
 from bkctl.cluster.raft.log_position import LogPosition, find_stand
 from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft.replica_status import ReplicaStatus, status_of_replica
@@ -172,7 +172,7 @@ def pin_raft_log(
     return PinnedRaftRocks(layout, folder, point_in_time=point_in_time)
 
 
-def _open_encrypted(at_rest: AtRest, path: Path) -> FileReader:
+def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
     """Open a file of raft-engine's that may be encrypted; OSError where it is gone."""
     try:
         return at_rest.open(path)
@@ -194,12 +194,12 @@ class _Read:
     def _replicas(self) -> Replicas:
         return Replicas(self.kv, self.ident.store_id)
 
-    def survey(self) -> Iterator[Progress]:
+    def survey(self) -> Iterator[ApplyProgress]:
         """What each region is by the kv store, and where it stands; nothing is applied."""
         seen: set[int] = set()
         for replica in self._replicas().at_first():
             seen.add(replica.region.id)
-            yield self._position(replica) if replica.has_log else Progress(replica)
+            yield self._position(replica) if replica.has_log else ApplyProgress(replica)
         for region_id in self._log.region_ids():
             if region_id not in seen:
                 # The kv store has nothing of it yet: a split is to come.
@@ -209,13 +209,13 @@ class _Read:
                 if where is None or where.last_index > RAFT_INIT_LOG_INDEX:
                     yield progress
 
-    def _position(self, replica: Replica) -> Progress:
+    def _position(self, replica: Replica) -> ApplyProgress:
         try:
-            return Progress(replica, find_stand(replica, self._log))
+            return ApplyProgress(replica, find_stand(replica, self._log))
         except CorruptionError as e:
-            return Progress(replica, trouble=e)
+            return ApplyProgress(replica, trouble=e)
 
-    def apply(self, request: ApplyLog) -> Iterator[Progress]:
+    def apply(self, request: ApplyLog) -> Iterator[ApplyProgress]:
         """Apply as far as asked for."""
         find = functools.partial(_find_sst, self._imports)
         passes = tuple(_deciding(usual, request.decided) for usual in _PASSES[request.mode])
@@ -243,7 +243,7 @@ def _open_kv(request: ReadLog, at_rest: AtRest | None) -> KvStore:
     return EncryptedKv(request.folder, request.source, at_rest.open)
 
 
-def _in_batches(found: Iterator[Progress]) -> Iterator[tuple[ReplicaStatus, ...]]:
+def _in_batches(found: Iterator[ApplyProgress]) -> Iterator[tuple[ReplicaStatus, ...]]:
     while batch := tuple(map(status_of_replica, islice(found, _BATCH))):
         yield batch
 

@@ -71,7 +71,7 @@ class Item(NamedTuple):
 _new: Callable[[tuple[int, int, int, int, bytes, bytes]], Item] = partial(tuple.__new__, Item)
 
 
-class Header(NamedTuple):
+class BatchHeader(NamedTuple):
     """A batch's header; sizes in bytes, from the batch's start."""
 
     size: int
@@ -79,19 +79,19 @@ class Header(NamedTuple):
     items_at: int
 
 
-class Span(NamedTuple):
+class BatchSpan(NamedTuple):
     """Where a region's entries from the index `first` on lie: entry i in `bounds[i : i + 2]`."""
 
     first: int
     bounds: array[int]
 
 
-def read_header(data: bytes | memoryview) -> Header:
+def read_header(data: bytes | memoryview) -> BatchHeader:
     """Read 16 bytes as a header; CorruptionError for what cannot be one."""
     if len(data) < HEADER.size:
         raise CorruptionError("its header is cut short")
     lead, items_at = HEADER.unpack_from(data)
-    header = Header(lead >> 8, lead & 0xFF, items_at)
+    header = BatchHeader(lead >> 8, lead & 0xFF, items_at)
     stored = items_at - HEADER.size
     if (
         header.compression > LZ4
@@ -194,12 +194,12 @@ def _string(block: bytes, pos: int) -> tuple[bytes, int]:
     return block[pos:end], end
 
 
-def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[Span]:
+def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[BatchSpan]:
     """Where the entries of a region lie among the plain bytes; later spans take precedence.
 
     CorruptionError where an entry ends before it begins, or behind `plain_size`.
     """
-    spans: list[Span] = []
+    spans: list[BatchSpan] = []
     end = 0
     for item in items:
         if item.kind != ENTRIES or not item.entry_count:
@@ -218,7 +218,7 @@ def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[S
                 f"entries of region {region_id} are said to be at {bounds[:9]}…, of {plain_size} "
                 "bytes"
             )
-        spans.append(Span(item.log_index, array("Q", bounds)))
+        spans.append(BatchSpan(item.log_index, array("Q", bounds)))
     return spans
 
 
@@ -230,7 +230,7 @@ def _last_number(numbers: bytes) -> int:
     return decode_uvarint(numbers, start)[0]
 
 
-def plain_entries(stored: memoryview, header: Header) -> bytes:
+def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
     """The plain bytes of a whole batch's entries; CorruptionError if they cannot be had."""
     entries = stored[HEADER.size : max(HEADER.size, header.items_at - CHECKSUM_SIZE)]
     if header.compression == NONE or not entries:
@@ -247,7 +247,7 @@ def plain_entries(stored: memoryview, header: Header) -> bytes:
     return plain
 
 
-def check_sums(stored: memoryview, header: Header, signature: int) -> None:
+def check_sums(stored: memoryview, header: BatchHeader, signature: int) -> None:
     """Check a whole batch against its checksums; CorruptionError where one does not fit."""
     items_at, items_end = header.items_at, header.size - CHECKSUM_SIZE
     crc = zlib.crc32(stored[items_at:items_end]) ^ signature

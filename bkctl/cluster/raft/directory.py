@@ -19,7 +19,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from bkctl.cluster.raft.log_file import FileId, FileReader, LogFile, OpenFile, Queue, parse_name
+from bkctl.cluster.raft.log_file import FileId, LogFile, LogFileReader, OpenFile, Queue, parse_name
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.pinning import allow_descriptors
 
@@ -138,7 +138,7 @@ def _without_leftovers(listed: dict[FileId, Path]) -> tuple[dict[FileId, Path], 
     return kept, ignored
 
 
-def _is_still(path: Path, reader: FileReader) -> bool:
+def _is_still(path: Path, reader: LogFileReader) -> bool:
     """Whether an open file is still found by the name it was opened by."""
     try:
         return os.path.samestat(os.stat(path), os.fstat(reader.fileno()))

@@ -17,9 +17,9 @@ import numpy as np
 from bkctl.cluster.raft.batch import (
     CHECKSUM_SIZE,
     HEADER,
-    Header,
+    BatchHeader,
+    BatchSpan,
     Item,
-    Span,
     check_sums,
     plain_entries,
     read_header,
@@ -46,7 +46,7 @@ class RaftEngineLog(RaftLog):
     """The log as it was read; open as long as the PinnedRaftEngine it is of."""
 
     def __init__(
-        self, path: Path, tables: dict[int, RegionTable], blocks: Blocks, notes: Sequence[str]
+        self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
     ) -> None:
         """Answer by `tables`, whose places `blocks` reads."""
         self.path, self.notes = path, tuple(notes)
@@ -171,7 +171,7 @@ class PinnedRaftEngine:
                 return None
             files.append((file, walk.signature))
         tables = replay.finish()
-        blocks = Blocks(files)
+        blocks = BatchBlocks(files)
         notes = [
             f"{path}: left out: files are missing between it and the newest, as after a recycling"
             for path in self._files.ignored
@@ -183,7 +183,7 @@ class PinnedRaftEngine:
                 if any(map(self._files.is_recycled, self._files.files)):
                     return None
                 raise
-            blocks = Blocks([(self._copy, UNSIGNED)])
+            blocks = BatchBlocks([(self._copy, UNSIGNED)])
             self._files.close()
         return RaftEngineLog(self._folders[0], tables, blocks, notes)
 
@@ -208,7 +208,7 @@ _ID = FileId(Queue.APPEND, 0)
 UNSIGNED = 0
 
 
-def copy_batches(tables: Collection[RegionTable], blocks: Blocks, folder: Path) -> LogFile:
+def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
     """Copy the batches that `tables` have entries in, and have them point into the copy.
 
     It is the only file of theirs then, UNSIGNED. It has no name in `folder`, and is gone with its
@@ -246,7 +246,7 @@ class Block:
     def __init__(self, plain: bytes, items: list[Item]) -> None:
         """Of a batch's `plain` entries and all its items."""
         self._plain, self._items = plain, items
-        self._spans: dict[int, list[Span]] = {}
+        self._spans: dict[int, list[BatchSpan]] = {}
         # What it takes of memory, in bytes, or somewhat more.
         self.size = len(plain) + _ITEM_BYTES * len(items) + sum(len(i.value) for i in items) * 8
 
@@ -263,7 +263,7 @@ class Block:
         return None
 
 
-class Blocks:
+class BatchBlocks:
     """The blocks of a list of files, by their batches' places (`table`)."""
 
     def __init__(self, files: Sequence[tuple[LogFile, int]]) -> None:
@@ -299,7 +299,7 @@ class Blocks:
             self._cached -= self._cache.popitem(last=False)[1].size
         return block
 
-    def stored(self, place: int) -> tuple[bytes, Header]:
+    def stored(self, place: int) -> tuple[bytes, BatchHeader]:
         """The whole batch at `place`, checksums verified; CorruptionError if it is not sound."""
         slot, offset = split_place(place)
         file, signature = self._files[slot]

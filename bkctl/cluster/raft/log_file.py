@@ -61,7 +61,7 @@ class FileFormat(Struct, frozen=True):
         return number & _SIGNATURE_MASK if self.version > 1 else 0
 
 
-class FileReader(Protocol):
+class LogFileReader(Protocol):
     """An open file; it stays readable when the store removes or renames it."""
 
     def read_at(self, offset: int, size: int) -> bytes:
@@ -74,7 +74,7 @@ class FileReader(Protocol):
         """Let it go; may be called twice."""
 
 
-OpenFile = Callable[[Path], FileReader]
+OpenFile = Callable[[Path], LogFileReader]
 
 
 class PlainFile:
@@ -109,7 +109,7 @@ class LogFile(Struct, frozen=True):
 
     id: FileId
     path: Path
-    reader: FileReader
+    reader: LogFileReader
     size: int
 
     def read_at(self, offset: int, size: int) -> bytes:

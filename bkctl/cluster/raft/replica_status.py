@@ -14,7 +14,7 @@ from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.apply import Progress
+    from bkctl.cluster.raft.apply import ApplyProgress
 
 
 class Completeness(str, Enum):
@@ -96,7 +96,7 @@ class ReplicaStatus(Struct, frozen=True):
         return next((peer for store, peer in self.peer_ids if store == store_id), 0)
 
 
-def status_of_replica(progress: Progress) -> ReplicaStatus:
+def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
     """Sum up what came of a region."""
     replica, log_position = progress.replica, progress.log_position
     region, applied_to = replica.region, replica.applied
@@ -138,7 +138,7 @@ def _stores(region: metapb_pb2.Region, *roles: metapb_pb2.PeerRole) -> tuple[int
     return tuple(peer.store_id for peer in region.peers if peer.role in roles)
 
 
-def _completeness(progress: Progress) -> Completeness:
+def _completeness(progress: ApplyProgress) -> Completeness:
     replica, log_position = progress.replica, progress.log_position
     if progress.trouble is not None:
         return Completeness.BEHIND

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from bkctl.cluster.raft.batch import (
     CHECKSUM_SIZE,
     HEADER,
-    Header,
+    BatchHeader,
     Item,
     check_sums,
     read_header,
@@ -143,7 +143,7 @@ class Walk:
         check_sums(stored, header, self.signature)
         return size, _items(bytes(stored[header.items_at : size - CHECKSUM_SIZE]))
 
-    def _large_batch(self, pos: int, header: Header) -> list[Item]:
+    def _large_batch(self, pos: int, header: BatchHeader) -> list[Item]:
         """The items of a batch too large for the window, whose checksums are run over in parts."""
         file = self._file
         items_at, end = pos + header.items_at, pos + header.size

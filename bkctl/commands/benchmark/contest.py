@@ -22,14 +22,14 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
 from bkctl.commands.benchmark.measure import CommandFailedError, Measured, run_measured
-from bkctl.commands.benchmark.results import BKCTL, FULL, INCREMENTAL, READ_ALL, Run
+from bkctl.commands.benchmark.results import BKCTL, FULL, INCREMENTAL, READ_ALL, BenchmarkRun
 from bkctl.commands.benchmark.stores import region_map_of
 from bkctl.errors import BkctlError, UsageError
 
 REFSCAN, LDB, TAR = "refscan", "ldb", "tar"
 
 
-class Subject(Struct, frozen=True):
+class BenchmarkInput(Struct, frozen=True):
     """A store to measure: `db` as bkctl takes it, `files` the RocksDB directory in it.
 
     `options` are those of `bkctl backup` that say what to read. Timestamps are TSOs; without a
@@ -47,10 +47,10 @@ class Subject(Struct, frozen=True):
     rows: int | None = None
 
 
-class Outcome(Struct, frozen=True):
+class ToolResult(Struct, frozen=True):
     """One run, the size of what it wrote, and what it backed up: records, plain bytes, crc64xor."""
 
-    run: Run
+    run: BenchmarkRun
     size: int
     content: tuple[int, int, int] | None
 
@@ -62,7 +62,7 @@ class Contestant(Struct, frozen=True):
     backup: str
     codec: str | None
     jobs: int
-    run: Callable[[Path], Outcome]
+    run: Callable[[Path], ToolResult]
 
     def __str__(self) -> str:
         words = [self.tool, self.backup.replace("_", " "), self.codec or "", f"x{self.jobs}"]
@@ -83,7 +83,7 @@ def find_peers() -> dict[str, Path]:
 
 
 def contestants(
-    subject: Subject, codecs: Sequence[str], jobs: Sequence[int], peers: dict[str, Path]
+    subject: BenchmarkInput, codecs: Sequence[str], jobs: Sequence[int], peers: dict[str, Path]
 ) -> list[Contestant]:
     """All that run on a store, in turn."""
     found: list[Contestant] = []
@@ -101,7 +101,7 @@ def contestants(
     return found
 
 
-def _bkctl(subject: Subject, kind: str, codec: str, jobs: int) -> Contestant:
+def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contestant:
     command = [sys.executable, "-m", "bkctl", "backup", "--db", str(subject.db), *subject.options]
     command += ["--end-ts", str(subject.end_ts), "--compression", codec, "--jobs", str(jobs)]
     command += ["--json", "--progress", "none"]
@@ -110,7 +110,7 @@ def _bkctl(subject: Subject, kind: str, codec: str, jobs: int) -> Contestant:
     if kind == READ_ALL:
         command.append("--read-all")
 
-    def run(folder: Path) -> Outcome:
+    def run(folder: Path) -> ToolResult:
         config = folder / "empty.toml"
         config.touch()
         places = {"--storage": folder / "backups", "--work-dir": folder, "--config": config}
@@ -121,7 +121,7 @@ def _bkctl(subject: Subject, kind: str, codec: str, jobs: int) -> Contestant:
             raise BkctlError(f"{subject.name} cannot be backed up: {_why(e)}") from None
         report = json.loads(measured.stdout)
         content = report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16)
-        return Outcome(_run(measured, report["seconds"]), report["size"], content)
+        return ToolResult(_run(measured, report["seconds"]), report["size"], content)
 
     return Contestant(BKCTL, kind, codec, jobs, run)
 
@@ -135,10 +135,12 @@ def _why(error: CommandFailedError) -> str:
     return str(error)
 
 
-def _refscan(program: Path, subject: Subject, kind: str, codec: str, jobs: int) -> Contestant:
+def _refscan(
+    program: Path, subject: BenchmarkInput, kind: str, codec: str, jobs: int
+) -> Contestant:
     start_ts = 0 if kind == FULL else subject.start_ts
 
-    def run(folder: Path) -> Outcome:
+    def run(folder: Path) -> ToolResult:
         store = _own_directory(subject, folder)
         window = [str(start_ts), str(subject.end_ts)]
         command = [program, store, folder / "out", *window, jobs, codec]
@@ -146,7 +148,7 @@ def _refscan(program: Path, subject: Subject, kind: str, codec: str, jobs: int) 
         try:
             kvs, plain_bytes, crc, size, seconds = measured.stdout.split()
             content = int(kvs), int(plain_bytes), int(crc)
-            return Outcome(_run(measured, float(seconds)), int(size), content)
+            return ToolResult(_run(measured, float(seconds)), int(size), content)
         except ValueError:
             raise BkctlError(
                 f"{REFSCAN} printed {measured.stdout[:80]!r}, not five numbers"
@@ -155,35 +157,35 @@ def _refscan(program: Path, subject: Subject, kind: str, codec: str, jobs: int) 
     return Contestant(REFSCAN, kind, codec, jobs, run)
 
 
-def _ldb(program: Path, subject: Subject, jobs: int) -> Contestant:
-    def run(folder: Path) -> Outcome:
+def _ldb(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
+    def run(folder: Path) -> ToolResult:
         out = folder / "out"
         store = _own_directory(subject, folder)
         command = [program, "backup", f"--db={store}", f"--backup_dir={out}"]
         measured = run_measured(LDB, [*command, f"--num_threads={jobs}"], folder)
-        return Outcome(_run(measured, None), _size_of(out), None)
+        return ToolResult(_run(measured, None), _size_of(out), None)
 
     return Contestant(LDB, FULL, None, jobs, run)
 
 
-def _tar(program: Path, subject: Subject, jobs: int) -> Contestant:
-    def run(folder: Path) -> Outcome:
+def _tar(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
+    def run(folder: Path) -> ToolResult:
         out = folder / "store.tar.zst"
         zstd = f"--use-compress-program=zstd -q -T{jobs}"
         command = [program, "-C", subject.files, zstd, "-cf", out, "."]
         measured = run_measured(TAR, command, folder)
-        return Outcome(_run(measured, None), _size_of(out), None)
+        return ToolResult(_run(measured, None), _size_of(out), None)
 
     return Contestant(TAR, FULL, None, jobs, run)
 
 
-def _run(measured: Measured, seconds: float | None) -> Run:
+def _run(measured: Measured, seconds: float | None) -> BenchmarkRun:
     # As the JSON has them, so that what is read back gives the same ratios.
     own = None if seconds is None else round(seconds, 4)
-    return Run(own, round(measured.wall, 4), round(measured.cpu, 4), measured.peak)
+    return BenchmarkRun(own, round(measured.wall, 4), round(measured.cpu, 4), measured.peak)
 
 
-def _own_directory(subject: Subject, folder: Path) -> Path:
+def _own_directory(subject: BenchmarkInput, folder: Path) -> Path:
     """A RocksDB directory that may be written to, with the regions beside it in compact JSON."""
     path = folder / "store"
     path.mkdir()

@@ -44,7 +44,7 @@ class Spread(Struct, frozen=True):
         return cls(statistics.median(figures), min(figures), max(figures))
 
 
-class Run(Struct, frozen=True):
+class BenchmarkRun(Struct, frozen=True):
     """One run: times in seconds, `peak` in bytes; see above."""
 
     seconds: float | None
@@ -68,7 +68,7 @@ class Result(Struct, frozen=True):
     kvs: int | None
     plain_bytes: int
     size: int
-    runs: tuple[Run, ...]
+    runs: tuple[BenchmarkRun, ...]
 
     @property
     def seconds(self) -> Spread | None:
@@ -105,7 +105,7 @@ class Ratio(Struct, frozen=True):
     wall: Spread
 
 
-class StoreFacts(Struct, frozen=True):
+class BenchmarkStore(Struct, frozen=True):
     """A store that was measured: rows where they are known, SST files and their size in bytes."""
 
     name: str
@@ -123,10 +123,10 @@ class Findings(Struct, frozen=True):
     runs: int
     peers: dict[str, str]
     notes: tuple[str, ...]
-    stores: tuple[StoreFacts, ...]
+    stores: tuple[BenchmarkStore, ...]
     results: tuple[Result, ...]
 
-    def of(self, store: StoreFacts) -> list[Result]:
+    def of(self, store: BenchmarkStore) -> list[Result]:
         """The results on one store."""
         return [result for result in self.results if result.store == store.name]
 
@@ -194,7 +194,7 @@ class _WrittenResult(Struct, frozen=True):
         if len(set(map(len, columns))) > 1:
             raise ValueError("a result has not as many times as peaks")
         facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
-        return Result(**facts, runs=tuple(map(Run, *columns)))
+        return Result(**facts, runs=tuple(map(BenchmarkRun, *columns)))
 
 
 class _Written(Struct, frozen=True):
@@ -230,7 +230,7 @@ def _ratio(result: Result, peer: Result) -> Ratio:
     )
 
 
-def _pairs(result: Result, peer: Result) -> Iterable[tuple[Run, Run]]:
+def _pairs(result: Result, peer: Result) -> Iterable[tuple[BenchmarkRun, BenchmarkRun]]:
     return zip(result.runs, peer.runs, strict=True)
 
 

@@ -21,9 +21,15 @@ from typing import Protocol
 from msgspec import Struct
 
 from bkctl import __version__
-from bkctl.commands.benchmark.contest import Contestant, Outcome, Subject, contestants, find_peers
+from bkctl.commands.benchmark.contest import (
+    BenchmarkInput,
+    Contestant,
+    ToolResult,
+    contestants,
+    find_peers,
+)
 from bkctl.commands.benchmark.measure import CommandFailedError, run_measured
-from bkctl.commands.benchmark.results import BKCTL, FULL, Findings, Result, StoreFacts
+from bkctl.commands.benchmark.results import BKCTL, FULL, BenchmarkStore, Findings, Result
 from bkctl.commands.benchmark.stores import (
     END_TS,
     INCREMENT_TS,
@@ -109,7 +115,7 @@ class _Bench:
         self._request, self._watcher, self._folder = request, watcher, folder
         self._peers = find_peers()
         self.notes: list[str] = []
-        self.stores: list[StoreFacts] = []
+        self.stores: list[BenchmarkStore] = []
         self.results: list[Result] = []
         for name in ("refscan", "ldb", "tar"):
             if name not in self._peers:
@@ -173,10 +179,10 @@ class _Bench:
                     scores.drop(contestant.tool)
                     self._note(f"{name}: {contestant.tool} is left out: {e}")
         sizes = [file.stat().st_size for file in subject.files.glob("*.sst")]
-        self.stores.append(StoreFacts(name, rows, len(sizes), sum(sizes)))
+        self.stores.append(BenchmarkStore(name, rows, len(sizes), sum(sizes)))
         self.results += scores.results()
 
-    def _run(self, contestant: Contestant) -> Outcome:
+    def _run(self, contestant: Contestant) -> ToolResult:
         folder = self._folder / "run"
         folder.mkdir()
         try:
@@ -188,7 +194,7 @@ class _Bench:
         self.notes.append(note)
         self._watcher.told(note)
 
-    def _subject(self, name: str, own: OwnStore, rows: int | None) -> Subject:
+    def _subject(self, name: str, own: OwnStore, rows: int | None) -> BenchmarkInput:
         """Plan the backup, so that what cannot be backed up is refused before anything runs."""
         if is_encrypted(own.db):
             raise UsageError(
@@ -209,7 +215,7 @@ class _Bench:
             if e.code == UsageError.exit_code:
                 raise UsageError(e.reason) from None
             raise BkctlError(e.reason) from None
-        return Subject(
+        return BenchmarkInput(
             name=name,
             db=own.db,
             files=locate(own.db).db_dir,
@@ -228,12 +234,12 @@ class _Bench:
 class _Scores:
     """The outcomes on one store so far; all that look at records must have found the same."""
 
-    def __init__(self, subject: Subject) -> None:
+    def __init__(self, subject: BenchmarkInput) -> None:
         self._subject = subject
-        self._runs: dict[Contestant, list[Outcome]] = {}
+        self._runs: dict[Contestant, list[ToolResult]] = {}
         self._content: dict[bool, tuple[int, int, int]] = {}
 
-    def add(self, contestant: Contestant, outcome: Outcome) -> None:
+    def add(self, contestant: Contestant, outcome: ToolResult) -> None:
         """Add a run; BkctlError if it backed up something else than those before it."""
         is_full = contestant.backup == FULL
         if outcome.content is not None:

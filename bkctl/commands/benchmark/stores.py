@@ -99,7 +99,7 @@ def make_store(
     files = path.parent / f"{path.name}.files"
     files.mkdir(parents=True)
     compression = Compression("zstd" if kind.is_cold else "lz4")
-    layers = [_Layer(files, name, compression) for name in ("below", "above")]
+    layers = [_StoreLayer(files, name, compression) for name in ("below", "above")]
     layers[0].add("default", ByteStrings.of([IDENT_KEY]), ByteStrings.of([_IDENT]))
     for first in range(0, rows, _CHUNK_ROWS):
         chunk = np.arange(first, min(first + _CHUNK_ROWS, rows), dtype=np.uint64)
@@ -122,7 +122,7 @@ def region_map_of(path: Path) -> Path:
     return path.parent / f"{path.name}.regions.json"
 
 
-class _Layer:
+class _StoreLayer:
     """The files of one level, by family; each is cut once it has enough in it."""
 
     def __init__(self, folder: Path, name: str, compression: Compression) -> None:

@@ -8,10 +8,10 @@ from bkctl.commands.benchmark.results import (
     FULL,
     INCREMENTAL,
     READ_ALL,
+    BenchmarkStore,
     Findings,
     Ratio,
     Result,
-    StoreFacts,
 )
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.output import Page
@@ -111,12 +111,12 @@ def _about(findings: Findings) -> list[str]:
     ]
 
 
-def _title(store: StoreFacts) -> str:
+def _title(store: BenchmarkStore) -> str:
     rows = "" if store.rows is None else f"{format_count(store.rows, 'row')}, "
     return f"{store.name}: {rows}{format_size(store.size)} in {format_count(store.files, 'file')}"
 
 
-def _rows(findings: Findings, store: StoreFacts) -> list[list[str]]:
+def _rows(findings: Findings, store: BenchmarkStore) -> list[list[str]]:
     """The table of a store, its head first; without columns that say nothing."""
     results = findings.of(store)
     ratios = {id(result): findings.ratios(result) for result in results}

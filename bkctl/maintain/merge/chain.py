@@ -27,7 +27,7 @@ from bkctl.repository.archive.encryption import check_key
 from bkctl.repository.archive.meta import BackupMeta
 from bkctl.repository.archive.names import META_NAME
 from bkctl.repository.archive.report import Report, StoreLineage
-from bkctl.repository.archive.snapshot import Snapshot, pairs_of_chain
+from bkctl.repository.archive.snapshot import BackupSnapshot, pairs_of_chain
 from bkctl.repository.archive.through import NOT_COMPLETE, Through
 from bkctl.repository.catalog import open_backup, read_catalog
 from bkctl.repository.contents import family_of_file
@@ -215,7 +215,7 @@ def _has_schemas(links: Sequence[_Link], coverage: ChainCoverage) -> bool:
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False
     layers = [
-        (Snapshot(link.backup_dir, link.meta.files), usable)
+        (BackupSnapshot(link.backup_dir, link.meta.files), usable)
         for link, usable in zip(links, coverage.usable, strict=True)
     ]
     with contextlib.suppress(CorruptionError):  # which ends the merge, once its files are read

@@ -32,7 +32,7 @@ from bkctl.backup.resume import (
 from bkctl.backup.run import BackupRun, RunResult
 from bkctl.backup.schemas import with_schemas
 from bkctl.backup.spans import finished_span, left_of
-from bkctl.backup.task import DEFAULT_SST_MAX_SIZE, View
+from bkctl.backup.task import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain
 from bkctl.maintain.merge.plan import PORTION_RANGES, Portions, portion_size
@@ -263,7 +263,7 @@ def _task(
         storage = structs.replace(storage, rate_limit=limit)
     facts = chain.last.facts
     return MergeTask(
-        views=(View(stores, stores, facts.store_id or 0, stores),),
+        views=(StoreSnapshotRef(stores, stores, facts.store_id or 0, stores),),
         start_ts=0,
         end_ts=facts.end_ts or 0,
         is_raw=chain.is_raw,

@@ -33,8 +33,8 @@ from bkctl.maintain.verify.feeds import (
     raw_chunks,
 )
 from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
-from bkctl.maintain.verify.segments import Segment, Snapshot
-from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, Difference
+from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
+from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, KeyDifference
 from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.backup_dir import BackupDir
@@ -51,16 +51,16 @@ class Comparison(Struct, frozen=True):
     """
 
     total: int
-    first: tuple[Difference, ...]
+    first: tuple[KeyDifference, ...]
     findings: tuple[Finding, ...] = ()
     causes: Counts = {}
 
 
 def compare_segment(
-    segment: Segment,
+    segment: ComparedRange,
     backup_dir: BackupDir,
     database: Database,
-    snapshot: Snapshot,
+    snapshot: SnapshotSpec,
     advance: Advance,
     cipher: Cipher | None = None,
 ) -> Comparison:
@@ -70,7 +70,7 @@ def compare_segment(
     """
     lower, upper = data_bounds(segment, snapshot)
     total = 0
-    first: list[Difference] = []
+    first: list[KeyDifference] = []
     with contextlib.ExitStack() as opened:
         files = {
             file.cf: file_chunks(file, backup_dir, lower, upper, opened, cipher)
@@ -87,13 +87,13 @@ def compare_segment(
                 if len(first) < SHOWN_DIFFERENCES:
                     # Raw pairs are compared with their timestamps.
                     key = user_key[:-TS_SIZE] if snapshot.has_versions else user_key
-                    first.append(Difference(raw_key_of(key, snapshot), what))
+                    first.append(KeyDifference(raw_key_of(key, snapshot), what))
         except BackupDamagedError as e:
             return Comparison(total, tuple(first), e.findings)
     return Comparison(total, tuple(first))
 
 
-def data_bounds(segment: Segment, snapshot: Snapshot) -> tuple[bytes, bytes]:
+def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, bytes]:
     """The first data key of a segment, and the one behind it."""
     bounds = EntryBounds(
         segment.start_key,
@@ -105,7 +105,7 @@ def data_bounds(segment: Segment, snapshot: Snapshot) -> tuple[bytes, bytes]:
     return bounds.lower(), bounds.upper()
 
 
-def raw_key_of(user_key: bytes, snapshot: Snapshot) -> bytes:
+def raw_key_of(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
     """The raw user key of a data key without timestamp; itself where it is none."""
     if snapshot.has_plain_keys:
         return user_key[1:]
@@ -118,8 +118,8 @@ def raw_key_of(user_key: bytes, snapshot: Snapshot) -> bytes:
 def differing_keys(
     backup: BackupFeed,
     database: Database,
-    segment: Segment,
-    snapshot: Snapshot,
+    segment: ComparedRange,
+    snapshot: SnapshotSpec,
     advance: Advance,
 ) -> Found:
     """Yield the user keys in which a store does not show what a backup has, in order."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 
 
-class Cause(str, Enum):
+class DifferenceCause(str, Enum):
     """Why a key differs; from `changed_since` on: why it may do so without a fault of the chain.
 
     `gone` and `gone_uncommitted` have no trace in the store, so it depends on how far garbage
@@ -30,20 +30,29 @@ class Cause(str, Enum):
         return _PHRASES.get(self, "")
 
 
-COLLECTED_PAST_END = {Cause.GONE: Cause.GONE_SINCE, Cause.GONE_UNCOMMITTED: Cause.GONE_SINCE}
+COLLECTED_PAST_END = {
+    DifferenceCause.GONE: DifferenceCause.GONE_SINCE,
+    DifferenceCause.GONE_UNCOMMITTED: DifferenceCause.GONE_SINCE,
+}
 """What keys without a trace are where garbage collection has come past the backup's end."""
 COLLECTED_BEFORE_END = {
-    Cause.GONE: Cause.COLLECTED,
-    Cause.GONE_UNCOMMITTED: Cause.UNCOMMITTED,
+    DifferenceCause.GONE: DifferenceCause.COLLECTED,
+    DifferenceCause.GONE_UNCOMMITTED: DifferenceCause.UNCOMMITTED,
 }
 """What they are where it has not."""
-SINCE = (Cause.CHANGED_SINCE, Cause.GONE_SINCE, Cause.EXPIRED_SINCE)
+SINCE = (DifferenceCause.CHANGED_SINCE, DifferenceCause.GONE_SINCE, DifferenceCause.EXPIRED_SINCE)
 
 _PHRASES = {
-    Cause.COLLECTED: "deleted, and the delete record was collected before a backup saw it",
-    Cause.LATE: "came in with a timestamp older than the base (an import?), or was not applied yet "
-    "when the base was taken",
-    Cause.MISSED: "committed in the time of the newest backup, which lacks it",
-    Cause.MINORITY: "a backup took its region from fewer than a majority of the voters",
-    Cause.UNCOMMITTED: "a backup took what the raft log had of it before it was committed",
+    DifferenceCause.COLLECTED: (
+        "deleted, and the delete record was collected before a backup saw it"
+    ),
+    DifferenceCause.LATE: (
+        "came in with a timestamp older than the base (an import?), or was not applied yet "
+        "when the base was taken"
+    ),
+    DifferenceCause.MISSED: "committed in the time of the newest backup, which lacks it",
+    DifferenceCause.MINORITY: "a backup took its region from fewer than a majority of the voters",
+    DifferenceCause.UNCOMMITTED: (
+        "a backup took what the raft log had of it before it was committed"
+    ),
 }

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
-from bkctl.maintain.verify.causes import Cause
-from bkctl.maintain.verify.segments import ChainPart, Doubt, Layer, Segment
+from bkctl.maintain.verify.causes import DifferenceCause
+from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Doubt, Layer
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import check_key
@@ -106,7 +106,7 @@ class ChainPlan:
             borders |= {border for r in usable.ranges for border in (r.start_key, r.end_key)}
         self._borders = sorted(borders - {b""})
 
-    def segments(self, planned: Iterable[KeyRange]) -> Iterator[Segment]:
+    def segments(self, planned: Iterable[KeyRange]) -> Iterator[ComparedRange]:
         """Those of the keys that are planned, or that files are of, as far as the chain is whole.
 
         In key order.
@@ -122,7 +122,7 @@ class ChainPlan:
         last = bisect_left(self._borders, keys.end_key) if keys.end_key else None
         return [keys.start_key, *self._borders[first:last], keys.end_key]
 
-    def _segment(self, keys: KeyRange) -> Segment:
+    def _segment(self, keys: KeyRange) -> ComparedRange:
         chain = self._chain
         layers = tuple(
             Layer(backup.name, files)
@@ -142,7 +142,7 @@ class ChainPlan:
             int(time.time()),
         )
         files = tuple(file for layer in layers for file in layer.files)
-        return Segment(keys.start_key, keys.end_key, files, part)
+        return ComparedRange(keys.start_key, keys.end_key, files, part)
 
 
 class _SortedFiles:
@@ -192,8 +192,8 @@ def _doubts(chain: Chain) -> Iterator[Doubt]:
             if each.replica != "complete" and each.applied > each.commit
         )
         for cause, ids in (
-            (Cause.MINORITY, backup.report.minority),
-            (Cause.UNCOMMITTED, tuple(ahead)),
+            (DifferenceCause.MINORITY, backup.report.minority),
+            (DifferenceCause.UNCOMMITTED, tuple(ahead)),
         ):
             keys = KeySet.of(keys for region_id in ids for keys in regions.get(region_id, ()))
             if keys:

@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.against import Comparison, data_bounds, differing_keys, raw_key_of
-from bkctl.maintain.verify.causes import Cause
+from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.chain_feed import ChainFeed, Record
 from bkctl.maintain.verify.differences import NOT_IN_STORE, Chunk
 from bkctl.maintain.verify.feeds import BackupDamagedError, file_chunks
 from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
-from bkctl.maintain.verify.segments import ChainPart, Layer, Segment, Snapshot
-from bkctl.maintain.verify.tally import Difference, Tally
+from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
+from bkctl.maintain.verify.tally import DifferenceCounter, KeyDifference
 from bkctl.mvcc.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.raw_value import parse_raw_value
 from bkctl.mvcc.write import DELETE, PUT, parse_write
@@ -35,11 +35,11 @@ OpenBackup = Callable[[str], BackupDir]
 
 
 def compare_chain(
-    segment: Segment,
+    segment: ComparedRange,
     chain: ChainPart,
     open_backup: OpenBackup,
     database: Database,
-    snapshot: Snapshot,
+    snapshot: SnapshotSpec,
     advance: Advance,
     cipher: Cipher | None = None,
 ) -> Comparison:
@@ -52,11 +52,11 @@ def compare_chain(
         0 if snapshot.has_plain_keys else TS_SIZE,
         _shows_in(snapshot),
     )
-    judge, tally = Judge(database, snapshot, chain, bounds[1]), Tally()
+    judge, tally = Judge(database, snapshot, chain, bounds[1]), DifferenceCounter()
     findings: tuple[Finding, ...] = ()
     try:
         for user_key, what in differing_keys(feed, database, segment, snapshot, advance):
-            found = Difference(raw_key_of(user_key, snapshot), what)
+            found = KeyDifference(raw_key_of(user_key, snapshot), what)
             cause = judge.cause_of(user_key, found, feed.newest(user_key))
             tally.add(replace(found, cause=cause))
     except BackupDamagedError as e:
@@ -64,7 +64,7 @@ def compare_chain(
     return Comparison(0, (), findings, tally.counts())
 
 
-def _shows_in(snapshot: Snapshot) -> Callable[[bytes], bool]:
+def _shows_in(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
     """Whether a reader of the snapshot sees a record, by its value."""
     if not snapshot.is_raw:
         return lambda value: value[0] == PUT
@@ -129,30 +129,32 @@ class Judge:
     """
 
     def __init__(
-        self, database: Database, snapshot: Snapshot, chain: ChainPart, upper: bytes
+        self, database: Database, snapshot: SnapshotSpec, chain: ChainPart, upper: bytes
     ) -> None:
         self._snapshot, self._chain = snapshot, chain
         family = snapshot.family if snapshot.is_raw else WRITE
         self._histories = Histories(database, family, upper)
 
-    def cause_of(self, user_key: bytes, found: Difference, record: Record | None) -> Cause:
+    def cause_of(
+        self, user_key: bytes, found: KeyDifference, record: Record | None
+    ) -> DifferenceCause:
         """Why a key differs, of which the chain has `record` as its newest."""
         if found.what == NOT_IN_STORE and self._has_expired(record):
-            return Cause.EXPIRED_SINCE
+            return DifferenceCause.EXPIRED_SINCE
         if self._snapshot.has_plain_keys:
-            return Cause.UNKNOWN  # nothing tells when such pairs were written
+            return DifferenceCause.UNKNOWN  # nothing tells when such pairs were written
         known_ts = 0 if record is None else decode_ts(record[0][-TS_SIZE:])
         stored_ts, has_newer = self._newest_change(user_key)
         if stored_ts > known_ts:
             return self._why_missed(found.raw_key, stored_ts)
         if stored_ts == known_ts:
-            return Cause.UNKNOWN
+            return DifferenceCause.UNKNOWN
         if has_newer and self._chain.may_be_collected:
-            return Cause.CHANGED_SINCE
-        is_uncommitted = self._is_doubtful(Cause.UNCOMMITTED, found.raw_key, known_ts)
+            return DifferenceCause.CHANGED_SINCE
+        is_uncommitted = self._is_doubtful(DifferenceCause.UNCOMMITTED, found.raw_key, known_ts)
         if stored_ts:
-            return Cause.UNCOMMITTED if is_uncommitted else Cause.UNKNOWN
-        return Cause.GONE_UNCOMMITTED if is_uncommitted else Cause.GONE
+            return DifferenceCause.UNCOMMITTED if is_uncommitted else DifferenceCause.UNKNOWN
+        return DifferenceCause.GONE_UNCOMMITTED if is_uncommitted else DifferenceCause.GONE
 
     def _has_expired(self, record: Record | None) -> bool:
         snapshot = self._snapshot
@@ -161,12 +163,12 @@ class Judge:
         value = parse_raw_value(record[1], snapshot.api_version)
         return value.has_expired(self._chain.seen_at)
 
-    def _why_missed(self, raw_key: bytes, commit_ts: int) -> Cause:
-        if self._is_doubtful(Cause.MINORITY, raw_key, commit_ts):
-            return Cause.MINORITY
-        return Cause.LATE if commit_ts <= self._chain.since else Cause.MISSED
+    def _why_missed(self, raw_key: bytes, commit_ts: int) -> DifferenceCause:
+        if self._is_doubtful(DifferenceCause.MINORITY, raw_key, commit_ts):
+            return DifferenceCause.MINORITY
+        return DifferenceCause.LATE if commit_ts <= self._chain.since else DifferenceCause.MISSED
 
-    def _is_doubtful(self, cause: Cause, raw_key: bytes, commit_ts: int) -> bool:
+    def _is_doubtful(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
         return any(doubt.is_of(cause, raw_key, commit_ts) for doubt in self._chain.doubts)
 
     def _newest_change(self, user_key: bytes) -> tuple[int, bool]:

@@ -23,7 +23,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.verify.backup import Description
 from bkctl.maintain.verify.chain_plan import Chain, ChainPlan
 from bkctl.maintain.verify.file import DEFAULT, WRITE
-from bkctl.maintain.verify.segments import Segment, Snapshot, segments_of
+from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end
@@ -36,7 +36,7 @@ from bkctl.store.ident import has_plain_keys
 from bkctl.store.source import SourceOptions
 
 _Keys = tuple[bytes, bytes]
-_Parts = Iterator[tuple[Segment, Snapshot]]
+_Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 
 
 class Against(Struct, frozen=True):
@@ -63,9 +63,9 @@ class Comparable(Struct, frozen=True):
     Where none counts, `trouble` says why.
     """
 
-    segment: Segment
+    segment: ComparedRange
     number: int
-    snapshot: Snapshot
+    snapshot: SnapshotSpec
     trouble: str = ""
 
 
@@ -116,7 +116,7 @@ def plan_comparison(
         planned = _planned(stores, against, windows, report, plain)
         if not meta.is_raw_kv or plain:
             planned += _late_spans(report)
-        snapshot = Snapshot(
+        snapshot = SnapshotSpec(
             meta.start_version,
             meta.end_version,
             meta.is_raw_kv,
@@ -136,7 +136,7 @@ def plan_comparison(
 
 
 def _together(
-    chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: Snapshot
+    chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
 ) -> _Parts:
     """What all backups of a chain have, each segment with what of the store to compare it with."""
     decided = sorted(chain.decided_locks, key=_key_of)
@@ -144,7 +144,9 @@ def _together(
         yield segment, replace(snapshot, start_ts=0, decided=_decided_in(segment, decided))
 
 
-def _alone(segments: Iterable[Segment], snapshot: Snapshot, report: Report | None) -> _Parts:
+def _alone(
+    segments: Iterable[ComparedRange], snapshot: SnapshotSpec, report: Report | None
+) -> _Parts:
     """What to compare of a backup's own window, without its chain."""
     covered = sorted((report and report.covered) or (), key=_first_key)
     decided = sorted((report and report.decided_locks) or (), key=_key_of)
@@ -155,7 +157,7 @@ def _alone(segments: Iterable[Segment], snapshot: Snapshot, report: Report | Non
         yield segment, replace(snapshot, start_ts=start_ts, decided=_decided_in(segment, decided))
 
 
-def _outside(segments: Iterable[Segment], chain: Chain | None) -> Iterator[Segment]:
+def _outside(segments: Iterable[ComparedRange], chain: Chain | None) -> Iterator[ComparedRange]:
     """What of the segments a chain is not whole for."""
     for segment in segments:
         keys = KeyRange(segment.start_key, segment.end_key)
@@ -167,13 +169,13 @@ def _outside(segments: Iterable[Segment], chain: Chain | None) -> Iterator[Segme
 
 
 def place_segment(
-    segment: Segment, chosen: ClusterRegions, is_raw: bool
-) -> Iterator[tuple[Segment, int, str]]:
+    segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
+) -> Iterator[tuple[ComparedRange, int, str]]:
     """The parts of a segment, each with the number of the store to read it from, or why of none.
 
     The parts are the whole segment, in key order; neighbours of one store are one part.
     """
-    waiting: tuple[Segment, int, str] | None = None
+    waiting: tuple[ComparedRange, int, str] | None = None
     for (start_key, end_key), number, trouble in _pieces(segment, chosen, is_raw):
         part = replace(segment, start_key=start_key, end_key=end_key)
         if waiting is not None and waiting[1:] == (number, trouble):
@@ -187,7 +189,7 @@ def place_segment(
 
 
 def _pieces(
-    segment: Segment, chosen: ClusterRegions, is_raw: bool
+    segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[_Keys, int, str]]:
     """The segment, cut where regions begin and end."""
     at = segment.start_key
@@ -267,7 +269,7 @@ def _late_spans(report: Report | None) -> list[_Keys]:
     ]
 
 
-def _start_of(segment: Segment, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
+def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
     """The timestamp after which a backup has the commits of a segment; 0 for all of them."""
     if segment.files:
         own = segment.files[0].start_version
@@ -279,7 +281,7 @@ def _start_of(segment: Segment, start_ts: int, covered: Sequence[CoveredKeys]) -
     return start_ts
 
 
-def _decided_in(segment: Segment, decided: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
+def _decided_in(segment: ComparedRange, decided: Sequence[DecidedLock]) -> tuple[DecidedLock, ...]:
     first = bisect_left(decided, segment.start_key, key=_key_of)
     end = segment.end_key
     return tuple(decided[first : bisect_left(decided, end, key=_key_of) if end else None])

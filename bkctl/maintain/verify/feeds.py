@@ -11,7 +11,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.differences import Chunk
 from bkctl.maintain.verify.file import Finding
-from bkctl.maintain.verify.segments import Snapshot
+from bkctl.maintain.verify.segments import SnapshotSpec
 from bkctl.mvcc.decide import DecidedLocks
 from bkctl.mvcc.keys import TS_SIZE
 from bkctl.mvcc.raw import RawLayout, RawScanner
@@ -98,7 +98,9 @@ class BackupFeed(Feed):
 class StoreFeed(Feed):
     """The snapshot of a store: write records, and the values of `default` on demand."""
 
-    def __init__(self, database: Database, lower: bytes, upper: bytes, snapshot: Snapshot) -> None:
+    def __init__(
+        self, database: Database, lower: bytes, upper: bytes, snapshot: SnapshotSpec
+    ) -> None:
         self._scanner = EntryScanner(database, lower, upper, snapshot.start_ts, snapshot.end_ts)
         if snapshot.decided:
             self._scanner.count_decided(DecidedLocks(snapshot.decided))
@@ -120,7 +122,7 @@ class StoreFeed(Feed):
 
 
 def raw_chunks(
-    database: Database, snapshot: Snapshot, lower: bytes, upper: bytes
+    database: Database, snapshot: SnapshotSpec, lower: bytes, upper: bytes
 ) -> Iterator[Chunk]:
     """The raw pairs that a store shows in `[lower, upper)`."""
     layout = RawLayout(snapshot.api_version, snapshot.start_ts, snapshot.end_ts)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from bkctl.maintain.verify.causes import Cause
+from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.file import DEFAULT
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.repository.archive.coverage import KeyRange, KeySet
@@ -30,12 +30,12 @@ class Doubt(Struct, frozen=True):
     `cause` says which: `MINORITY` or `UNCOMMITTED`.
     """
 
-    cause: Cause
+    cause: DifferenceCause
     keys: KeySet
     start_ts: int
     end_ts: int
 
-    def is_of(self, cause: Cause, raw_key: bytes, commit_ts: int) -> bool:
+    def is_of(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
         """Whether it may be the cause of what is wrong with a commit."""
         return (
             cause is self.cause
@@ -60,7 +60,7 @@ class ChainPart(Struct, frozen=True):
     seen_at: int
 
 
-class Segment(Struct, frozen=True):
+class ComparedRange(Struct, frozen=True):
     """Raw user keys `[start_key, end_key)` to compare, and the backup's files that cover them.
 
     With `chain`, all that the backup builds on counts with it, and `files` are those of all.
@@ -72,7 +72,7 @@ class Segment(Struct, frozen=True):
     chain: ChainPart | None = None
 
 
-class Snapshot(Struct, frozen=True):
+class SnapshotSpec(Struct, frozen=True):
     """What of a store to compare with: the backup's TSOs, in raw mode a column family as well.
 
     `api_version` tells how raw pairs are laid out. Locks in it that the backup had `decided` count
@@ -99,7 +99,7 @@ class Snapshot(Struct, frozen=True):
 
 def segments_of(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
-) -> list[Segment]:
+) -> list[ComparedRange]:
     """Cut the ranges that are planned or that files cover, all raw user keys, into segments.
 
     Within a segment nothing begins or ends; each has at most one file of a family. In key order.
@@ -111,7 +111,7 @@ def segments_of(
         sorted((file for file in files if file.cf == family), key=lambda file: file.start_key)
         for family in families
     ]
-    segments: list[Segment] = []
+    segments: list[ComparedRange] = []
     if not cuts:
         return segments
     active: list[_KeyBounds] = []
@@ -122,7 +122,7 @@ def segments_of(
             active.append(waiting.pop())
         if active:
             covering = (_covering(ordered, start) for ordered in by_family)
-            segments.append(Segment(start, end, tuple(file for file in covering if file)))
+            segments.append(ComparedRange(start, end, tuple(file for file in covering if file)))
     return segments
 
 

@@ -8,38 +8,43 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from bkctl.maintain.verify.causes import COLLECTED_BEFORE_END, COLLECTED_PAST_END, SINCE, Cause
+from bkctl.maintain.verify.causes import (
+    COLLECTED_BEFORE_END,
+    COLLECTED_PAST_END,
+    SINCE,
+    DifferenceCause,
+)
 
 SHOWN_DIFFERENCES = 10
 
 
-class Difference(Struct, frozen=True):
+class KeyDifference(Struct, frozen=True):
     """A raw user key that backup and store do not agree on; chains tell the cause."""
 
     raw_key: bytes
     what: str
-    cause: Cause | None = None
+    cause: DifferenceCause | None = None
 
 
 class Count(Struct, frozen=True):
     """How many keys differ for one cause, and the first of them."""
 
     total: int
-    first: tuple[Difference, ...]
+    first: tuple[KeyDifference, ...]
 
 
-Counts = dict[Cause, Count]
+Counts = dict[DifferenceCause, Count]
 
 
-class Tally:
+class DifferenceCounter:
     """Counts differences by their causes."""
 
     def __init__(self) -> None:
-        self._found: dict[Cause, tuple[int, list[Difference]]] = {}
+        self._found: dict[DifferenceCause, tuple[int, list[KeyDifference]]] = {}
 
-    def add(self, found: Difference) -> None:
+    def add(self, found: KeyDifference) -> None:
         """Count one more; they come in key order."""
-        cause = found.cause or Cause.UNKNOWN
+        cause = found.cause or DifferenceCause.UNKNOWN
         total, first = self._found.get(cause, (0, []))
         if len(first) < SHOWN_DIFFERENCES:
             first.append(found)
@@ -74,8 +79,8 @@ class Differences(Struct, frozen=True):
     """
 
     total: int
-    first: tuple[Difference, ...]
-    causes: dict[Cause, int] | None = None
+    first: tuple[KeyDifference, ...]
+    causes: dict[DifferenceCause, int] | None = None
     since: Since = Since()
     alone: str = ""
 
@@ -99,7 +104,7 @@ class Differences(Struct, frozen=True):
 
 def add_up(alone: Iterable[Count]) -> Differences:
     """All differences of what was compared without a chain."""
-    total, first = 0, list[Difference]()
+    total, first = 0, list[KeyDifference]()
     for count in alone:
         total += count.total
         first += count.first[: SHOWN_DIFFERENCES - len(first)]
@@ -115,20 +120,22 @@ def add_up_chain(
     says. Then it shows by keys that have a newer version only.
     """
     if is_collected is None:
-        is_collected = any(Cause.CHANGED_SINCE in counts for counts in counted)
+        is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)
     by_safe_point = COLLECTED_PAST_END if is_collected else COLLECTED_BEFORE_END
-    totals, first = Counter({Cause.UNKNOWN: alone.total}), list(alone.first)
+    totals, first = Counter({DifferenceCause.UNKNOWN: alone.total}), list(alone.first)
     for counts in counted:
         for found, count in counts.items():
             cause = by_safe_point.get(found, found)
             totals[cause] += count.total
             if cause not in SINCE:
                 first += (replace(each, cause=cause) for each in count.first)
-    causes = {cause: totals[cause] for cause in Cause if totals[cause] and cause not in SINCE}
+    causes = {
+        cause: totals[cause] for cause in DifferenceCause if totals[cause] and cause not in SINCE
+    }
     first.sort(key=_key_of)
     since = Since(*(totals[cause] for cause in SINCE))
     return Differences(sum(causes.values()), tuple(first[:SHOWN_DIFFERENCES]), causes, since)
 
 
-def _key_of(difference: Difference) -> bytes:
+def _key_of(difference: KeyDifference) -> bytes:
     return difference.raw_key

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.maintain.verify.file import Finding
-from bkctl.maintain.verify.segments import Segment, Snapshot
-from bkctl.maintain.verify.tally import Counts, Difference
+from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
+from bkctl.maintain.verify.tally import Counts, KeyDifference
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.ident import API_V1
@@ -39,8 +39,8 @@ class CompareJob(Struct, frozen=True):
     name: str
     db_dir: Path
     source: Path
-    snapshot: Snapshot
-    segment: Segment
+    snapshot: SnapshotSpec
+    segment: ComparedRange
     cipher: Cipher | None = None
 
 
@@ -70,7 +70,7 @@ class JobResult(Struct, frozen=True):
     kvs: int = 0
     plain_bytes: int = 0
     differing: int = 0
-    differences: tuple[Difference, ...] = ()
+    differences: tuple[KeyDifference, ...] = ()
     error: str = ""
     causes: Counts = {}
 

@@ -16,7 +16,7 @@ FILE_MODE, FOLDER_MODE = 0o640, 0o750
 _PRIVATE, _GROUP_READABLE = 0o077, 0o027
 
 
-class _Current:
+class _CurrentModes:
     """The umask outside, while this process has one of its own; -1 while it has none."""
 
     outside = -1
@@ -26,38 +26,38 @@ class _Current:
 @contextmanager
 def private_files() -> Iterator[None]:
     """Within the block, what is made is for this process's user alone, unless let otherwise."""
-    before = _Current.outside, _Current.lets_group_read
-    outside = _Current.outside = os.umask(_PRIVATE)
+    before = _CurrentModes.outside, _CurrentModes.lets_group_read
+    outside = _CurrentModes.outside = os.umask(_PRIVATE)
     try:
         yield
     finally:
         os.umask(outside)
-        _Current.outside, _Current.lets_group_read = before
+        _CurrentModes.outside, _CurrentModes.lets_group_read = before
 
 
 def let_group_read() -> None:
     """Let the group read what is made from here on, until the end of the block of private files."""
-    _Current.lets_group_read = True
+    _CurrentModes.lets_group_read = True
     os.umask(_GROUP_READABLE)
 
 
 def lets_group_read() -> bool:
     """Whether the group is to read what is made."""
-    return _Current.lets_group_read
+    return _CurrentModes.lets_group_read
 
 
 def outside_umask() -> int:
     """The umask for what is not ours, -1 where the process has no other."""
-    return _Current.outside
+    return _CurrentModes.outside
 
 
 @contextmanager
 def users_own_files() -> Iterator[None]:
     """Within the block, files are made as the user would make them."""
-    if _Current.outside == -1:
+    if _CurrentModes.outside == -1:
         yield
         return
-    ours = os.umask(_Current.outside)
+    ours = os.umask(_CurrentModes.outside)
     try:
         yield
     finally:

@@ -41,7 +41,7 @@ _MAX_VALUES = 1 << 20
 _SHARED_FILES = 1024
 
 
-class Record(Struct, frozen=True):
+class CheckpointRecord(Struct, frozen=True):
     """Where a range was found recorded: the object's name, and how many ranges it tells of.
 
     `is_alone` is for one in the form without "ranges".
@@ -71,7 +71,7 @@ class FinishedRange(Struct, frozen=True, omit_defaults=True):
     content: Hex = b""
     takes_all: bool = False
     newest_ts: Count = 0
-    record: Record | None = None
+    record: CheckpointRecord | None = None
 
 
 class _Ranges(Struct, frozen=True):
@@ -119,7 +119,7 @@ def keep_checkpoints(
 
     All that one had beside these will be done again: what is left of it is written anew.
     """
-    by_record: dict[Record | None, list[FinishedRange]] = {}
+    by_record: dict[CheckpointRecord | None, list[FinishedRange]] = {}
     for each in kept:
         by_record.setdefault(each.record, []).append(each)
     names: set[str] = set()
@@ -161,7 +161,7 @@ def _read(storage: Storage, name: str) -> list[FinishedRange]:
         return []
     if is_alone and not name.endswith(_file_name(found[0].start_key)):
         return []
-    record = Record(name, len(found), is_alone)
+    record = CheckpointRecord(name, len(found), is_alone)
     return [replace(each, record=record) for each in found]
 
 

@@ -89,7 +89,7 @@ class _Files:
         return SstReader(reader, file.name).entries(start, ahead=ahead)
 
 
-class Snapshot:
+class BackupSnapshot:
     """The pairs of a transactional backup, whose description need not be there yet."""
 
     def __init__(

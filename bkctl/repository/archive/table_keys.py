@@ -12,7 +12,7 @@ from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.messages import parsed
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.schema_entries import schema_entries
-from bkctl.repository.archive.snapshot import Snapshot
+from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.tidb.keys import META, META_END, table_prefix
 from bkctl.tidb.schemas import DatabaseInfo, SchemaReader, TableInfo, read_database, read_table
 from bkctl.tidb.table_filter import TableFilter
@@ -80,7 +80,7 @@ def tables_of_files(
     backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
 ) -> Iterator[TableInfo]:
     """The tables whose schemas are in files of a full backup, published or not."""
-    yield from SchemaReader(Snapshot(backup_dir, files, cipher).pairs).all_tables()
+    yield from SchemaReader(BackupSnapshot(backup_dir, files, cipher).pairs).all_tables()
 
 
 def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import BkctlError
-from bkctl.restore.export.columns import Rows
+from bkctl.restore.export.columns import RowBatch
 from bkctl.tidb import values as kinds
 from bkctl.tidb.model import UNSIGNED, Column
 from bkctl.tidb.table_rows import ColumnCells
@@ -41,7 +41,7 @@ class TooNarrowError(BkctlError):
         super().__init__(f"columns {self.column_ids} have values that their types do not hold")
 
 
-def arrays_of(rows: Rows, columns: Iterable[Column], wide: frozenset[int]) -> list[pa.Array]:
+def arrays_of(rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]) -> list[pa.Array]:
     """Columns of rows, those whose ids are in `wide` so; TooNarrowError names all it is about."""
     arrays, narrow = [], []
     for column in columns:

@@ -8,7 +8,7 @@ from bkctl.tidb.model import Column
 from bkctl.tidb.table_rows import ColumnCells
 
 
-class Rows(Protocol):
+class RowBatch(Protocol):
     """Some rows, of which each column can be asked for; see `bkctl.tidb.table_rows.TableRows`."""
 
     def __len__(self) -> int: ...

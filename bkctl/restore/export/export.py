@@ -107,7 +107,7 @@ def export(
     supported = [each for each in contents.tables.tables if not each.refusal]
     schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
     with destination.taken(settings, notify, resumes=request.resume):
-        run = _Run(request, contents, destination, listener, is_cancelled)
+        run = _ExportRun(request, contents, destination, listener, is_cancelled)
         result, files = run.until_all_fit(executor, notify)
         report = replace(
             _report(request, contents, _counts(contents.tables, files)),
@@ -120,7 +120,7 @@ def export(
     return replace(report, seconds=round(time.time() - begun, 3))
 
 
-class _Run:
+class _ExportRun:
     """Runs an export's ranges."""
 
     def __init__(

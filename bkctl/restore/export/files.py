@@ -16,7 +16,7 @@ from bkctl.errors import StorageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
 from bkctl.restore.export.arrays import arrays_of, type_of
-from bkctl.restore.export.columns import Rows
+from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.text_files import TextRows
 from bkctl.sst.writer import FinishedSst
 from bkctl.tidb.model import Column
@@ -45,7 +45,7 @@ class RowsFile(Protocol):
     def size(self) -> int:
         """What of it is written."""
 
-    def write(self, rows: Rows) -> None:
+    def write(self, rows: RowBatch) -> None:
         """Append rows; raises what they raise, and StorageError."""
 
     def finish(self, *, sync: bool) -> FinishedSst:
@@ -55,7 +55,7 @@ class RowsFile(Protocol):
         """Remove it."""
 
 
-class Output:
+class OutputFile:
     """A new local file, encrypted with a cipher if there is one; failures are StorageErrors."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Output:
 class TextFile:
     """CSV or SQL, perhaps compressed."""
 
-    def __init__(self, output: Output, text: TextRows, compression: str) -> None:
+    def __init__(self, output: OutputFile, text: TextRows, compression: str) -> None:
         self._output, self._text = output, text
         self._into = _compressor(compression, output)
         self.plain_bytes = 0
@@ -134,7 +134,7 @@ class TextFile:
     def size(self) -> int:
         return self._output.size
 
-    def write(self, rows: Rows) -> None:
+    def write(self, rows: RowBatch) -> None:
         for piece in self._text.of(rows):
             self._write(piece)
 
@@ -156,7 +156,7 @@ class ParquetFile:
 
     def __init__(
         self,
-        output: Output,
+        output: OutputFile,
         columns: Sequence[Column],
         wide: frozenset[int],
         compression: str,
@@ -182,7 +182,7 @@ class ParquetFile:
     def size(self) -> int:
         return self._output.size
 
-    def write(self, rows: Rows) -> None:
+    def write(self, rows: RowBatch) -> None:
         """Raises TooNarrowError, too."""
         arrays = arrays_of(rows, self._columns, self._wide)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
@@ -218,7 +218,7 @@ class _Sink(Protocol):
 class _Zipped:
     """Compresses what is written into an output, which stays open."""
 
-    def __init__(self, output: Output) -> None:
+    def __init__(self, output: OutputFile) -> None:
         self._output, self._stream = output, zlib.compressobj(6, wbits=31)
 
     def write(self, data: Any) -> int:
@@ -228,7 +228,7 @@ class _Zipped:
         self._output.write(self._stream.flush())
 
 
-def _compressor(compression: str, output: Output) -> _Sink:
+def _compressor(compression: str, output: OutputFile) -> _Sink:
     if compression == "none":
         return output
     if compression == "gzip":

@@ -30,7 +30,7 @@ _EXPIRY_SIZE = 8
 _EPOCH = np.datetime64(0, "us")
 
 
-class KeyFormat(str, Enum):
+class ExportKeyFormat(str, Enum):
     """How keys are written; `raw` ones are bytes, the others text."""
 
     HEX = "hex"
@@ -39,18 +39,18 @@ class KeyFormat(str, Enum):
 
     def shown(self, raw_keys: ByteStrings) -> ByteStrings:
         """The keys, written so."""
-        if self is KeyFormat.RAW:
+        if self is ExportKeyFormat.RAW:
             return raw_keys
-        if self is KeyFormat.HEX:
+        if self is ExportKeyFormat.HEX:
             return in_hex(raw_keys)
         return ByteStrings.of([escaped(each).encode() for each in raw_keys.tolist()])
 
 
-def pairs_table(key_format: KeyFormat, *, is_raw: bool, api_version: int) -> Table:
+def pairs_table(key_format: ExportKeyFormat, *, is_raw: bool, api_version: int) -> Table:
     """The table of pairs, with the columns that pairs of the API version have."""
     has_ts = not is_raw or api_version == API_V2
     has_expiry = is_raw and api_version in (API_V1TTL, API_V2)
-    texts = "binary" if key_format is KeyFormat.RAW else _CHARSET
+    texts = "binary" if key_format is ExportKeyFormat.RAW else _CHARSET
     columns = [
         _column(_KEY, "key", FieldType(_LONG_TEXT, NOT_NULL, -1, 0, texts, _COLLATION)),
         _column(_VALUE, "value", FieldType(_LONG_TEXT, NOT_NULL, -1, 0, "binary")),
@@ -103,7 +103,7 @@ class Pairs:
 
 
 def raw_pairs(
-    keys: ByteStrings, values: ByteStrings, api_version: int, key_format: KeyFormat
+    keys: ByteStrings, values: ByteStrings, api_version: int, key_format: ExportKeyFormat
 ) -> Pairs:
     """Pairs of raw mode, by their data keys and values as stored; raises CorruptionError."""
     shown = key_format.shown

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.restore.export.pairs import KeyFormat
+from bkctl.restore.export.pairs import ExportKeyFormat
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 
@@ -29,7 +29,7 @@ class ExportRequest(Struct, frozen=True):
     file_size: int = DEFAULT_FILE_SIZE
     tables: TableFilter | None = None
     time_zone: str = ""
-    key_format: KeyFormat = KeyFormat.HEX
+    key_format: ExportKeyFormat = ExportKeyFormat.HEX
     jobs: int = 1
     rate_limit: int | None = None
     work_dir: Path | None = None

@@ -16,15 +16,15 @@ from bkctl.backup.saver import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.batch import timestamps_of
-from bkctl.mvcc.entries import EntryBatch, Segment
+from bkctl.mvcc.entries import EntryBatch, EntrySegment
 from bkctl.mvcc.long_values import LongValues
 from bkctl.mvcc.raw import RawScanner
 from bkctl.mvcc.raw_keys import raw_keys_of
 from bkctl.mvcc.table_cuts import by_part
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.restore.export.arrays import TooNarrowError
-from bkctl.restore.export.columns import Rows
-from bkctl.restore.export.files import ENDINGS, Output, ParquetFile, RowsFile, TextFile
+from bkctl.restore.export.columns import RowBatch
+from bkctl.restore.export.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.restore.export.names import file_name
 from bkctl.restore.export.pairs import Pairs, raw_pairs
 from bkctl.restore.export.tables import ExportedTable
@@ -113,7 +113,9 @@ class RowFiles:
     def discard(self) -> None:
         self._saver.discard(self._files)
 
-    def _write_entries(self, table: ExportedTable, entries: Segment, values: ByteStrings) -> None:
+    def _write_entries(
+        self, table: ExportedTable, entries: EntrySegment, values: ByteStrings
+    ) -> None:
         raw_keys, stored = raw_keys_of(entries.keys), _values_of(entries, values)
         if table is self._tables.pairs:
             commit_ts = timestamps_of(entries.keys)
@@ -153,7 +155,7 @@ class RowFiles:
         for start, stop in ((0, half), (half, count)):
             self._write_table(table, raw_keys.slice(start, stop), stored.slice(start, stop))
 
-    def _write_rows(self, table: ExportedTable, rows: Rows) -> None:
+    def _write_rows(self, table: ExportedTable, rows: RowBatch) -> None:
         if table is not self._table:
             self._save()
             self._table = table
@@ -176,7 +178,7 @@ class RowFiles:
             ending += ENDINGS[task.file_compression]
         self._name = file_name(table.database, table.name, self._number, self._count, ending)
         self._count += 1
-        output = Output(task.staging / self._name, self._saver.grown, task.staging_cipher)
+        output = OutputFile(task.staging / self._name, self._saver.grown, task.staging_cipher)
         columns = data_columns(table.model)
         if task.file_format == "parquet":
             compression, size = task.file_compression, task.file_size
@@ -196,7 +198,7 @@ class RowFiles:
 
     def _save_damaged(self) -> None:
         name = f"{DAMAGED}.{self._number:09}.txt"
-        output = Output(self._task.staging / name, self._saver.grown, self._task.staging_cipher)
+        output = OutputFile(self._task.staging / name, self._saver.grown, self._task.staging_cipher)
         listed = _List(output, self._damaged)
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
@@ -226,7 +228,7 @@ class RowFiles:
 class _List:
     """A small file of lines."""
 
-    def __init__(self, output: Output, lines: list[str]) -> None:
+    def __init__(self, output: OutputFile, lines: list[str]) -> None:
         self._output = output
         output.write("".join(f"{line}\n" for line in lines).encode())
         self.plain_bytes = output.size
@@ -260,7 +262,7 @@ def export_raw(
         raise
 
 
-def _values_of(entries: Segment, long_values: ByteStrings) -> ByteStrings:
+def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
     """The values of entries, wherever they are kept."""
     short = entries.short_values
     if not len(long_values):

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.backup.task import BackupTask
-from bkctl.restore.export.pairs import KeyFormat
+from bkctl.restore.export.pairs import ExportKeyFormat
 from bkctl.restore.export.tables import ExportedTables
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class ExportSettings(BackupTask, frozen=True):
     file_size: int = 0
     first_number: int = 0
     time_zone: str = ""
-    key_format: KeyFormat = KeyFormat.HEX
+    key_format: ExportKeyFormat = ExportKeyFormat.HEX
     skips_damaged: bool = False
     chain: tuple[str, ...] = ()
     chain_storage: StorageSpec | None = None

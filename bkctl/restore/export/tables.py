@@ -160,7 +160,7 @@ def _exported(
 
 
 def pairs_as_table(
-    key_format: pairs.KeyFormat,
+    key_format: pairs.ExportKeyFormat,
     others: Iterable[ExportedTable] = (),
     *,
     is_raw: bool,

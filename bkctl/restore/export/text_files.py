@@ -21,7 +21,7 @@ from bkctl.codec.escaped import in_hex
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.restore.export.arrays import binary_array, is_bytes
-from bkctl.restore.export.columns import Rows
+from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.comments import for_tidb
 from bkctl.restore.export.sql_literals import holds_unchecked_bytes, json_wrapper
 from bkctl.tidb import values as kinds
@@ -65,7 +65,7 @@ class TextRows(ABC):
         """What a file begins with."""
 
     @abstractmethod
-    def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
+    def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
         """The text of some rows, in pieces."""
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
@@ -93,7 +93,7 @@ class CsvRows(TextRows):
         )
         return b",".join(quoted_names) + b"\n"
 
-    def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
+    def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
         pieces: list[pa.Array | bytes] = []
         for column in self._columns:
             texts = self._texts(column, rows.cells(column))
@@ -124,7 +124,7 @@ class SqlRows(TextRows):
     def head(self) -> bytes:
         return session_settings("+00:00", is_random=self._is_random).encode()
 
-    def of(self, rows: Rows) -> Iterator[memoryview | bytes]:
+    def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
         pieces: list[pa.Array | bytes] = [b"("]
         has_invalid_enum = np.zeros(len(rows), np.bool_)
         for column in self._columns:

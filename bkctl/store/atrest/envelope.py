@@ -35,7 +35,7 @@ _NONCE_SIZE, _TAG_SIZE = 12, 16
 _MAX_BYTES = 16 << 20
 
 
-class Header(Struct, frozen=True):
+class EnvelopeHeader(Struct, frozen=True):
     """What a dictionary's first 16 bytes say; `size` is that of the content behind them."""
 
     version: int
@@ -53,14 +53,14 @@ class Header(Struct, frozen=True):
             raise CorruptionError(f"{path}: checksum mismatch: the file is damaged")
 
 
-def parse_header(data: bytes, path: Path) -> Header:
+def parse_header(data: bytes, path: Path) -> EnvelopeHeader:
     """Read a header at the beginning of `data`; raises CorruptionError, naming `path`."""
     if len(data) < HEADER_SIZE:
         raise CorruptionError(f"{path}: {len(data)} bytes are too few for its header")
     if data[0] not in (PLAIN_VERSION, LOG_VERSION):
         raise CorruptionError(f"{path}: unknown version {data[0]}: damaged, or a newer TiKV's")
     crc32, size = int.from_bytes(data[4:8], "big"), int.from_bytes(data[8:HEADER_SIZE], "big")
-    return Header(data[0], crc32, size)
+    return EnvelopeHeader(data[0], crc32, size)
 
 
 def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:

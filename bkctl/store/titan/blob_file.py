@@ -33,7 +33,7 @@ from bkctl.sst.format import (
     decode_handle,
 )
 from bkctl.sst.reader import DICTIONARY
-from bkctl.sst.source import RandomReader
+from bkctl.sst.source import SstSource
 
 RECORD_HEADER_SIZE = 9
 FOOTER_SIZE = 32
@@ -58,7 +58,7 @@ class BlobFile:
     `name` is what errors call it. Not for two threads at a time.
     """
 
-    def __init__(self, reader: RandomReader, name: str) -> None:
+    def __init__(self, reader: SstSource, name: str) -> None:
         """Check header and footer, and read the dictionary; raises CorruptionError."""
         self.name = name
         self._reader = reader

@@ -10,7 +10,7 @@ from bkctl.ui.backups import facts_of, shown_keys
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.keys import with_names
 from bkctl.ui.pages import html
-from bkctl.ui.pages.html import Bar, Column, Span
+from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def _rates(pace: Pace) -> str:
     rates = [sum(pace.plain_bytes[start : start + joined]) / step for start in starts]
     most = max(rates) or 1.0
     columns = [
-        Column(rate / most, f"{_seconds(place * step)}: {format_size(rate)}/s")
+        ChartColumn(rate / most, f"{_seconds(place * step)}: {format_size(rate)}/s")
         for place, rate in enumerate(rates)
     ]
     return html.columns(
@@ -121,7 +121,7 @@ def _slow(slow: SlowRange, most: float) -> Bar:
     return Bar(
         f"region {slow.region_id}{others}",
         shown_keys(KeyRange(slow.start_key, slow.end_key)),
-        (Span(0.0, scan), Span(scan, end, "pale")),
+        (BarSpan(0.0, scan), BarSpan(scan, end, "pale")),
         _seconds(slow.seconds),
         format_size(slow.total_bytes),
     )
@@ -144,7 +144,7 @@ def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
     """A bar for each group by its stored size, with its name and a note."""
     most = max((totals.size for _, _, totals in groups), default=0) or 1
     for name, note, totals in groups:
-        spans = (Span(0.0, totals.size / most),)
+        spans = (BarSpan(0.0, totals.size / most),)
         count = format_count(totals.total_kvs, "record")
         yield Bar(name, note, spans, format_size(totals.size), count)
 

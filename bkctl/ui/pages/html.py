@@ -26,7 +26,7 @@ _HEAD = """<!DOCTYPE html>
 _MAX_STEPS_IN = 8
 
 
-class Span(Struct, frozen=True):
+class BarSpan(Struct, frozen=True):
     """A part of a bar from `start` to `end`, both of 0 to 1; a dot where both are the same.
 
     `look` is a class of the style: `pale` beside what matters, `bad`, or nothing.
@@ -42,13 +42,13 @@ class Bar(Struct, frozen=True):
 
     label: str
     note: str
-    spans: tuple[Span, ...]
+    spans: tuple[BarSpan, ...]
     value: str
     value_note: str = ""
     depth: int = 0
 
 
-class Column(Struct, frozen=True):
+class ChartColumn(Struct, frozen=True):
     """A column of a chart, `height` being of 0 to 1; `title` is told where the mouse rests."""
 
     height: float
@@ -135,14 +135,14 @@ def _note(told: str) -> str:
     return f"<small>{text(told)}</small>" if told else ""
 
 
-def _span(span: Span) -> str:
+def _span(span: BarSpan) -> str:
     start, end = (min(max(place, 0.0), 1.0) * 100 for place in (span.start, span.end))
     if start == end:
         return f'<i class="dot {span.look}" style="left:{start:.2f}%"></i>'
     return f'<i class="{span.look}" style="left:{start:.2f}%;width:{end - start:.2f}%"></i>'
 
 
-def columns(shown: Sequence[Column], most: str, ends: Sequence[str]) -> str:
+def columns(shown: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str:
     """Columns side by side; `most` is what the highest stands for, `ends` stand below."""
     drawn = "".join(
         f'<rect x="{place + 0.1:.1f}" y="{100 - column.height * 100:.2f}" width="0.8" '

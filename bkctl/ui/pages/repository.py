@@ -9,7 +9,7 @@ from bkctl.repository.summary import BackupState
 from bkctl.ui.catalogs import troubles_of
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.pages import html
-from bkctl.ui.pages.html import Column
+from bkctl.ui.pages.html import ChartColumn
 from bkctl.ui.pages.timeline import Timeline, day_of
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def _sizes(catalog: Catalog) -> str:
     if len(backups) < 3 or not most:
         return ""
     columns = [
-        Column(
+        ChartColumn(
             backup.facts.size / most,
             f"{backup.name}: {format_size(backup.facts.size)}",
             "pale" if backup.facts.kind == "incr" else "",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import compose, physical_ms, to_datetime
 from bkctl.repository.summary import BackupState
 from bkctl.ui.human import format_count, format_size
-from bkctl.ui.pages.html import Bar, Span, to_minute
+from bkctl.ui.pages.html import Bar, BarSpan, to_minute
 
 if TYPE_CHECKING:
     from bkctl.repository.summary import BackupSummary
@@ -44,7 +44,7 @@ class Timeline:
         return Bar(
             backup.name,
             " · ".join([told for told in (window_of(backup), *notes) if told]),
-            (Span(start, end, look),) if facts.end_ts else (),
+            (BarSpan(start, end, look),) if facts.end_ts else (),
             format_size(facts.size) if facts.files else backup.state.value,
             format_count(facts.total_kvs, "record") if facts.files else "",
             depth,
