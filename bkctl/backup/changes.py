@@ -135,7 +135,7 @@ class _Properties(Struct, frozen=True):
 def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
     """The properties of a file, None where it has not all of them, whole."""
     # Loaded here, as not every plan is of changes.
-    from bkctl.sst.reader import RANGE_DELETIONS, SstReader
+    from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 
     try:
         with source.open_live(file) as reader:

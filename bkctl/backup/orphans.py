@@ -11,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.store.source import Source
 
 

@@ -23,7 +23,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.snapshot import BackupSnapshot
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.ident import API_V1
 from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END

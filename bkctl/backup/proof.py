@@ -27,7 +27,7 @@ from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
-from bkctl.sst.reader import RANGE_DELETIONS, SstReader
+from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.lineage import FAMILY, Newest
 from bkctl.store.manifest import outline
 from bkctl.store.source import Source
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from bkctl.backup.follow import Base
     from bkctl.cluster.stores import Stores
     from bkctl.codec.strings import U64
-    from bkctl.sst.columns import Columns
+    from bkctl.sst.read.batch_decoder import Columns
     from bkctl.store.lineage import Lineage, Span
     from bkctl.store.manifest import LiveFile
 

@@ -16,7 +16,7 @@ from bkctl.cluster.regions import RecordSource
 from bkctl.errors import UsageError
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.repository.archive.names import check_new_name
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
 from bkctl.store.source import SourceOptions
 from bkctl.tidb.schemas import SchemaReader

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.archive.meta import BackupFile
-    from bkctl.sst.writer import Compression
+    from bkctl.sst.write.writer import Compression
     from bkctl.storage.url import StorageSpec
     from bkctl.store.database import Database
 

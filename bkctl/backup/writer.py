@@ -21,7 +21,7 @@ from bkctl.mvcc.raw import account_raw
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.meta import ANY_TIME, BackupFile, open_end
 from bkctl.repository.archive.names import backup_file_name
-from bkctl.sst.writer import FinishedSst, SstWriter
+from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 
 class FamilyFile:

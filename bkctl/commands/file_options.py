@@ -10,7 +10,7 @@ from bkctl.commands.options import option
 from bkctl.process.files import access
 
 if TYPE_CHECKING:
-    from bkctl.sst.writer import Compression
+    from bkctl.sst.write.writer import Compression
 
 
 class SstFiles(OptionGroup, frozen=True):
@@ -36,7 +36,7 @@ class SstFiles(OptionGroup, frozen=True):
 
     def codec(self) -> Compression:
         """How blocks are compressed; UsageError."""
-        from bkctl.sst.writer import Compression
+        from bkctl.sst.write.writer import Compression
 
         return Compression(self.compression, self.compression_level, self.recompress)
 

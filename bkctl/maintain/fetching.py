@@ -37,8 +37,8 @@ from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.contents import family_of_file
-from bkctl.sst.filter import write_window
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.write.range_filter import write_window
 from bkctl.storage.base import NotFoundError, RandomReader, Storage
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from bkctl.mvcc.keys import MAX_TS, decode_data_key
 from bkctl.mvcc.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.long_values import LongValues
 from bkctl.mvcc.picker import Picker
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.database import Database
 
 _LOCKS_AT_A_TIME = 1024

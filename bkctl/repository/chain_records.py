@@ -27,7 +27,7 @@ from bkctl.repository.archive.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.contents import family_of_file
 from bkctl.repository.coverage import ChainLink, chain_coverage, link_of
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import read_many
 from bkctl.store.manifest import LiveFile
 from bkctl.store.merge import SCAN_CHUNK, MergedScan

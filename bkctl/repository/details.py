@@ -14,7 +14,7 @@ from bkctl.repository.archive.table_keys import tables_named_in
 from bkctl.repository.catalog import open_backup, read_catalog
 from bkctl.repository.contents import FamilyTotals, RegionTotals, total_by_family, total_by_region
 from bkctl.repository.summary import BackupState, BackupSummary
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.names import TableNames
 

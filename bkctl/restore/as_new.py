@@ -35,8 +35,8 @@ from bkctl.restore.cluster import ClusterRequest, loader_for
 from bkctl.restore.new_records import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.same_tables import OverwriteScope, scope_of
 from bkctl.restore.target_cluster import Layout, Reader, check_layout
-from bkctl.sst.reader import SstReader
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
 from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.locks import LockResolver, OpenLock

@@ -22,8 +22,8 @@ from bkctl.maintain.verify.file import Finding
 from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
 from bkctl.process.shortage import what_failed
-from bkctl.sst.soundness import check_sound
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_sound
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.builder import NamedFile, StoreBuilder
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _FILES_AT_ONCE = 512
 _JOB_BYTES = 8 << 20
 _JOB_SECONDS = 0.05
 _POLL_SECONDS = 0.5
-PRELOAD = "bkctl.sst.soundness"
+PRELOAD = "bkctl.sst.check.validation"
 
 
 class Inspection:

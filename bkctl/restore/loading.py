@@ -12,11 +12,11 @@ from bkctl.maintain.verify.file import WRITE
 from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.mvcc.table_notes import SizeNotes, VersionNotes
 from bkctl.restore.new_records import RecordFile
-from bkctl.sst.extend import ending_with, is_extensible
-from bkctl.sst.filter import write_window
-from bkctl.sst.reader import SstReader
-from bkctl.sst.records import record_columns
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
+from bkctl.sst.write.add_properties import ending_with, is_extensible
+from bkctl.sst.write.range_filter import write_window
 from bkctl.tikv.importing import Importer, SstPart
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient

@@ -19,7 +19,7 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.maintain.verify.file import DEFAULT, WRITE
 from bkctl.mvcc.keys import versioned_key
 from bkctl.mvcc.write import DELETE, PUT
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 
 PIECE_BYTES = 64 << 20
 """So much of keys and values is in the files of a piece, and the one pair that goes beyond it."""

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.hidden import HiddenKeys
 from bkctl.store.lookup import Lookup

@@ -8,9 +8,9 @@ import numpy as np
 
 from bkctl.codec.strings import I64
 from bkctl.errors import CorruptionError
-from bkctl.sst.columns import Columns, TooManyError, row_counts
-from bkctl.sst.plain_blocks import PlainBlocks
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.batch_decoder import Columns, TooManyError, row_counts
+from bkctl.sst.read.key_expansion import Suffixes
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.store.stretches import Stretch, records, sizes_of
 from bkctl.store.tables import SortedRun, SstTable, Tables
 

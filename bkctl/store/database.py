@@ -16,7 +16,7 @@ from bkctl.store.titan.manifest import FOLDER
 
 if TYPE_CHECKING:
     # Imported where columns are wanted: they bring numpy, which a look at a store does not need.
-    from bkctl.sst.unfold import Suffixes
+    from bkctl.sst.read.key_expansion import Suffixes
     from bkctl.store.column_scan import ColumnScan, Ways
     from bkctl.store.hidden import HiddenKeys
     from bkctl.store.tables import Tables

@@ -13,7 +13,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.column_scan import ColumnScan, Ways
 from bkctl.store.database import Database
 from bkctl.store.memory_scan import MemoryScan

@@ -24,7 +24,7 @@ from bkctl.codec.cipher import IV_SIZE, new_iv, random_cipher
 from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import making_files
-from bkctl.sst.format import is_magic
+from bkctl.sst.format.footer import is_magic
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.atrest.view_keys import encode_keys
 from bkctl.store.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted

@@ -22,7 +22,7 @@ from msgspec import Struct, structs
 from bkctl.codec.cipher import Cipher, new_iv
 from bkctl.codec.log import read_blocks, write_records
 from bkctl.process.folders import making_files
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.manifest_edit import of_families, with_files

@@ -23,7 +23,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.logs import OpenLog
 from bkctl.store.manifest import LiveFile, ManifestState
 from bkctl.store.wal import Opener, WalSummary, read_wal

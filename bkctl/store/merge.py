@@ -28,8 +28,8 @@ from bkctl.codec.stored_blocks import StoredBlocks, together
 from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
-from bkctl.sst.columns import Columns
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.batch_decoder import Columns
+from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.cursor import Cursor, Position, decoded, position
 from bkctl.store.stretches import KIND_BITS, UnreadableError
 from bkctl.store.tables import Tables

@@ -16,8 +16,8 @@ import numpy as np
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import data_entries, kind_name
-from bkctl.sst.damage import located
+from bkctl.sst.format.blocks import data_entries, kind_name
+from bkctl.sst.format.corruption import located
 from bkctl.store.stretches import KIND_BITS, UnreadableError
 from bkctl.store.tables import SortedRun, Tables
 from bkctl.store.titan import blob_index

@@ -1,7 +1,7 @@
 """Makes a view readable whose store has damaged SST files, and says which keys that costs.
 
     missing, cut short, or its index damaged    the file is taken out of the view's MANIFEST
-    data blocks or filters damaged              a copy stands for it (`bkctl.sst.salvage`)
+    data blocks or filters damaged              a copy stands for it (`bkctl.sst.check.salvage`)
 
 What is lost may have been newer than what other files have of the same keys, or a deletion. So a
 family's keys are lost as soon as a damaged block could have held a record of them.
@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.manifest import LiveFile
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
@@ -98,7 +98,7 @@ def heal(view: PinnedView) -> tuple[LostKeys, ...]:
 def _heal_file(view: PinnedView, file: LiveFile) -> Iterator[LostKeys]:
     """Replace a file if some blocks are damaged; CorruptionError where all of it is lost."""
     # It brings numpy, which a look at a store does not need.
-    from bkctl.sst.salvage import Patch, find_damage
+    from bkctl.sst.check.salvage import Patch, find_damage
 
     if file.name in view.lost:
         raise CorruptionError(view.lost[file.name])

@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.families import require_families
 from bkctl.store.flush import flush_logs
 from bkctl.store.ident import API_V1, API_V1TTL, StoreIdent, parse_store_ident
@@ -182,7 +182,7 @@ class Source:
             yield
         except StoreCrashError as crash:
             # Loaded for this alone: it brings numpy.
-            from bkctl.sst.soundness import check_outline
+            from bkctl.sst.check.validation import check_outline
 
             for file in self.live_files():
                 try:

@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from bkctl.codec.stored_blocks import StoredBlocks
 from bkctl.errors import BkctlError
-from bkctl.sst.columns import Columns, decode_blocks, row_counts
-from bkctl.sst.packed_blocks import PackedBlocks, unpack
-from bkctl.sst.plain_blocks import PlainBlocks
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.read.batch_decoder import Columns, decode_blocks, row_counts
+from bkctl.sst.read.compressed_blocks import PackedBlocks, unpack
+from bkctl.sst.read.key_expansion import Suffixes
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 KIND_BITS = 8
 _KIND_MASK = 0xFF

@@ -19,10 +19,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.codec.log import read_blocks
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.properties import EXTERNAL_VERSION
-from bkctl.sst.reader import RANGE_DELETIONS, FileReader, SstReader
-from bkctl.sst.source import CachedReader
+from bkctl.sst.format.file_reader import CachedReader
+from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.format.properties import EXTERNAL_VERSION
+from bkctl.sst.read.reader import RANGE_DELETIONS, FileReader, SstReader
 from bkctl.store.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.stretches import Stretch, UnreadableError
 from bkctl.store.view_files import ViewFiles, own_manifest

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.log import read_blocks
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import PrivateFolder, making_files
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.layout import StoreLayout, newest_options
 from bkctl.store.lineage import FAMILY, Lineage
 from bkctl.store.log_checks import check_logs

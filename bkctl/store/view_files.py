@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 
 if TYPE_CHECKING:
     from bkctl.store.atrest.decrypted import FileKey

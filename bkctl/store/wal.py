@@ -32,7 +32,7 @@ from bkctl.codec.log import (
 )
 from bkctl.errors import CorruptionError
 from bkctl.process.shortage import starved
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 
 _BATCH = struct.Struct("<QI")
 _ZSTD = b"\7"

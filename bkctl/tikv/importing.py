@@ -19,7 +19,7 @@ from msgspec import Struct
 from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
-from bkctl.sst.extend import FileTail
+from bkctl.sst.write.add_properties import FileTail
 from bkctl.tikv.deadline import Deadline, RetryCause
 from bkctl.tikv.pd import StoreInfo, told
 from bkctl.tikv.refusals import RegionRefusedError

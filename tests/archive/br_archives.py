@@ -16,7 +16,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.raw import account_raw
 from bkctl.mvcc.write import parse_write
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 from tests.archive.made_backups import Record
 
 END_TS = 100

@@ -16,7 +16,7 @@ from bkctl.mvcc.keys import versioned_key
 from bkctl.mvcc.write import parse_write
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.storage.local import LocalStorage
 
 START_TS, END_TS = 0, 100

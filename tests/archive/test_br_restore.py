@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.sst.reader import FileReader, SstReader
+from bkctl.sst.read.reader import FileReader, SstReader
 from examples.make_store import END_TS, MID_TS
 from tests.backup.helpers import backup, regions_from
 from tests.conftest import SampleStore

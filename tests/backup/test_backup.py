@@ -17,7 +17,7 @@ from bkctl.codec.memcomparable import decode
 from bkctl.errors import UsageError
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.report import Report
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, cut_short, files_of, request
 from tests.forked import started

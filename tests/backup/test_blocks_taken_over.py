@@ -17,10 +17,10 @@ from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.sst.format import BLOCK_TRAILER_SIZE
-from bkctl.sst.reader import FileReader, SstReader
-from bkctl.sst.verify import verify_sst
-from bkctl.sst.writer import Compression
+from bkctl.sst.check.verify import verify_sst
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
+from bkctl.sst.read.reader import FileReader, SstReader
+from bkctl.sst.write.writer import Compression
 from tests.backup.helpers import backup, files_of, whole
 from tests.backup.layered import NEW, OLD, LayeredStore, raw_key
 from tests.soak import rounds

@@ -18,7 +18,7 @@ from bkctl.mvcc.scan import EntryScanner
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, whole_key_space
-from bkctl.sst.reader import FileReader, SstReader
+from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.database import Database
 from bkctl.store.manifest import LiveFile
 from bkctl.store.source import Source, SourceOptions

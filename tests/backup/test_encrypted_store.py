@@ -25,7 +25,7 @@ from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
-from bkctl.sst.writer import Compression, FinishedSst, SstWriter
+from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.database import Database

@@ -15,7 +15,7 @@ from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Against, Verification, Verifier
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
-from bkctl.sst.format import is_magic
+from bkctl.sst.format.footer import is_magic
 from bkctl.storage.url import parse_storage
 from bkctl.store.source import SourceOptions
 from examples.tikv_store import TikvStore

@@ -13,7 +13,7 @@ import pytest
 from msgspec import structs
 
 from bkctl.repository.archive.meta import decode_meta, encode_meta
-from bkctl.sst.table import TableBuilder
+from bkctl.sst.write.table_builder import TableBuilder
 from examples.make_store import END_TS
 from tests.archive.made_backups import MadeBackup, put
 from tests.backup.helpers import backup, regions_from

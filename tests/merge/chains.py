@@ -9,7 +9,7 @@ from typing import Any
 
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, merge
 from bkctl.repository.archive.report import Report
-from bkctl.sst.reader import FileReader, SstReader
+from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
 from tests.backup.helpers import Quiet, backup, files_of
 from tests.oracles import require_shared

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.key_sum import SIZE, KeySum
 from bkctl.mvcc.keys import versioned_key
-from bkctl.sst.columns import decode_blocks
-from bkctl.sst.plain_blocks import PlainBlocks
+from bkctl.sst.read.batch_decoder import decode_blocks
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from tests.sst.test_columns import block_of
 
 key_sets = st.sets(

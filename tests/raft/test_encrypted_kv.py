@@ -14,7 +14,7 @@ from bkctl.cluster.raft.encrypted_kv import EncryptedKv
 from bkctl.cluster.raft.rocks_kv import RocksKv
 from bkctl.cluster.stores import open_source
 from bkctl.errors import CorruptionError
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.encrypted_view import EncryptedView
 from bkctl.store.layout import locate
 from bkctl.store.open_view import open_database

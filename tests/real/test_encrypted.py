@@ -21,7 +21,7 @@ from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.region_options import load_region_map
 from bkctl.errors import BkctlError
 from bkctl.mvcc.keys import versioned_key
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from bkctl.store.database import Database
 from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.open_view import open_database

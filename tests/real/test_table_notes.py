@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from bkctl.mvcc.table_notes import SizeNotes, VersionNotes
-from bkctl.sst.reader import SstReader
-from bkctl.sst.records import record_columns
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from tests.real.conftest import Unpacked
 
 pytestmark = pytest.mark.thorough

@@ -20,7 +20,7 @@ from pathlib import Path
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, RawRange, encode_meta
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
 from bkctl.store.inspector import Inspector
 from tests.sst.mutations import mutated, sound_files

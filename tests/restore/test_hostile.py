@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
-from bkctl.sst.soundness import check_sound
+from bkctl.sst.check.validation import check_sound
 from bkctl.storage.url import parse_storage
 from bkctl.store.builder import NamedFile, StoreBuilder
 from tests.commands.console import process

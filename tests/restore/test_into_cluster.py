@@ -9,9 +9,9 @@ import pytest
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster import ClusterRequest, restore_into_cluster
 from bkctl.restore.plan import RestoreRequest
-from bkctl.sst.properties import EXTERNAL_VERSION
-from bkctl.sst.reader import SstReader
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.properties import EXTERNAL_VERSION
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
 from examples.make_store import END_TS, MID_TS
 from tests.backup.helpers import backup

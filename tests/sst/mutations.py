@@ -15,10 +15,10 @@ from pathlib import Path
 
 from rocksdict import BlockBasedIndexType, BlockBasedOptions, DBCompressionType, Options
 
-from bkctl.sst.checksums import context_modifier, stored_checksum
-from bkctl.sst.format import FOOTER_SIZE, BlockHandle, Footer
-from bkctl.sst.reader import SstReader
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.format.checksums import context_modifier, stored_checksum
+from bkctl.sst.format.footer import FOOTER_SIZE, BlockHandle, Footer
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.write.writer import Compression, SstWriter
 from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import (
     MAGIC,

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import lz4.block
 
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
-from bkctl.sst.checksums import ChecksumType, stored_checksum
-from bkctl.sst.format import BlockHandle
+from bkctl.sst.format.checksums import ChecksumType, stored_checksum
+from bkctl.sst.format.footer import BlockHandle
 
 Records = Sequence[tuple[bytes, bytes]]
 MAGIC = struct.pack("<Q", 0x88E241B785F4CFF7)

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.sst import blocks
-from bkctl.sst.blocks import data_entries, entries_end, meta_entries
+from bkctl.sst.format import blocks
+from bkctl.sst.format.blocks import data_entries, entries_end, meta_entries
 from tests.sst.table_builder import encode_block, internal, varints
 
 ONE_RESTART = struct.pack("<II", 0, 1)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import xxhash
 
-from bkctl.sst.checksums import ChecksumType, context_modifier, stored_checksum
+from bkctl.sst.format.checksums import ChecksumType, context_modifier, stored_checksum
 
 
 def test_crc32c_is_stored_masked() -> None:

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import data_entries
-from bkctl.sst.columns import decode_blocks, index_columns, row_counts, user_keys
-from bkctl.sst.encode import encode_blocks
-from bkctl.sst.format import BLOCK_TRAILER_SIZE
-from bkctl.sst.index import IndexShape, index_entries
-from bkctl.sst.plain_blocks import PlainBlocks
+from bkctl.sst.format.blocks import data_entries
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
+from bkctl.sst.format.index import IndexShape, index_entries
+from bkctl.sst.read.batch_decoder import decode_blocks, index_columns, row_counts, user_keys
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
+from bkctl.sst.write.block_encoder import encode_blocks
 from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal, varints
 

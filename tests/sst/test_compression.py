@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
-from bkctl.sst import compression
-from bkctl.sst.compression import Decompressor
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.packed_blocks import PackedBlocks
+from bkctl.sst.format import compression
+from bkctl.sst.format.compression import Decompressor
+from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.read.compressed_blocks import PackedBlocks
 from tests.sst.table_builder import pack, varints
 
 PLAIN = b"some text, some text, some more text; " * 40

@@ -6,7 +6,7 @@ from random import Random
 
 import zstandard
 
-from bkctl.sst.compressors import compressor
+from bkctl.sst.format.compressors import compressor
 
 
 def hashes(random, count):

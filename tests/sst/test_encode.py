@@ -15,13 +15,13 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.blocks import data_entries, entries_end
-from bkctl.sst.encode import encode_blocks, encode_index
-from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle
-from bkctl.sst.index import IndexShape, index_entries
-from bkctl.sst.reader import FileReader, SstReader
-from bkctl.sst.verify import verify_sst
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.check.verify import verify_sst
+from bkctl.sst.format.blocks import data_entries, entries_end
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle
+from bkctl.sst.format.index import IndexShape, index_entries
+from bkctl.sst.read.reader import FileReader, SstReader
+from bkctl.sst.write.block_encoder import encode_blocks, encode_index
+from bkctl.sst.write.writer import Compression, SstWriter
 from tests.oracles import require_tool
 
 keys = st.one_of(

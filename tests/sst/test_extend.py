@@ -8,10 +8,10 @@ import pytest
 from rocksdict import BlockBasedOptions, ChecksumType, Options, Rdict
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.extend import ending_with, is_extensible
-from bkctl.sst.reader import SstReader
-from bkctl.sst.soundness import check_sound
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_sound
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.write.add_properties import ending_with, is_extensible
 from tests.sst.rocks import records, write_sst
 
 NOTED = {"tikv.a": b"1", "zz": b"\0" * 300}

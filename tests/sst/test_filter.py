@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.filter import write_window
-from bkctl.sst.reader import SstReader
-from bkctl.sst.source import FileReader
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.write.range_filter import write_window
+from bkctl.sst.write.writer import Compression, SstWriter
 from tests.soak import rounds
 
 KEYS = [b"z%05d" % number for number in range(3000)]

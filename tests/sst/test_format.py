@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.checksums import ChecksumType
-from bkctl.sst.format import FOOTER_SIZE, BlockHandle, decode_handle, parse_footer
+from bkctl.sst.format.checksums import ChecksumType
+from bkctl.sst.format.footer import FOOTER_SIZE, BlockHandle, decode_handle, parse_footer
 from tests.sst.table_builder import LEGACY_MAGIC, MAGIC, varints
 
 # The footer of a file of 1,066 bytes that RocksDB 10.4.2 wrote in format 6 with xxh3.

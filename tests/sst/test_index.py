@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle
-from bkctl.sst.index import (
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle
+from bkctl.sst.format.index import (
     BINARY_SEARCH,
     TWO_LEVEL,
     WITH_FIRST_KEY,

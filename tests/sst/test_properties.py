@@ -5,8 +5,8 @@ import struct
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.index import IndexShape
-from bkctl.sst.properties import GLOBAL_SEQNO, parse_properties, without_global_seqno
+from bkctl.sst.format.index import IndexShape
+from bkctl.sst.format.properties import GLOBAL_SEQNO, parse_properties, without_global_seqno
 from tests.sst.table_builder import encode_block, varints
 
 

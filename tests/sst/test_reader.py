@@ -19,8 +19,8 @@ from rocksdict import (
 )
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.reader import FileReader, SstReader
-from bkctl.sst.verify import verify_sst
+from bkctl.sst.check.verify import verify_sst
+from bkctl.sst.read.reader import FileReader, SstReader
 from tests.sst.rocks import SHARED, records, write_sst
 from tests.sst.table_builder import BytesReader, TableBuilder, internal
 

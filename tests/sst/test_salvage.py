@@ -17,9 +17,9 @@ from rocksdict import (
 )
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.reader import SstReader
-from bkctl.sst.salvage import CorruptBlocks, LostBlock, Patch, find_damage
+from bkctl.sst.check.salvage import CorruptBlocks, LostBlock, Patch, find_damage
+from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.read.reader import SstReader
 from tests.sst.rocks import records, write_sst
 from tests.sst.table_builder import BytesReader
 

@@ -10,9 +10,9 @@ import pytest
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CancelledError, CorruptionError
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.soundness import check_ends, check_outline, check_sound
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_ends, check_outline, check_sound
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.footer import BlockHandle
 from tests.oracles import require_shared
 from tests.soak import rounds
 from tests.sst.mutations import mutated, sound_files

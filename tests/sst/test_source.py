@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.source import CachedReader, FileReader
+from bkctl.sst.format.file_reader import CachedReader, FileReader
 from tests.sst.table_builder import BytesReader
 
 CONTENT = bytes(range(256)) * 4096 * 3  # 3 MiB

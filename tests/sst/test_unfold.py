@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.sst.blocks import data_entries
-from bkctl.sst.columns import decode_blocks
-from bkctl.sst.plain_blocks import PlainBlocks
-from bkctl.sst.unfold import Suffixes
+from bkctl.sst.format.blocks import data_entries
+from bkctl.sst.read.batch_decoder import decode_blocks
+from bkctl.sst.read.key_expansion import Suffixes
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from tests.sst.test_columns import Record, block_of, prefix
 
 timestamps = st.sampled_from([0, 1, 2, 255, 256, 1 << 32, (1 << 32) + 1, 1 << 62, (1 << 64) - 1])

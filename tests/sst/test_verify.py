@@ -18,10 +18,10 @@ from rocksdict import (
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.checksums import ChecksumType as StoredChecksum
-from bkctl.sst.damage import Damage, DamageList
-from bkctl.sst.reader import SstReader
-from bkctl.sst.verify import verify_sst
+from bkctl.sst.check.verify import verify_sst
+from bkctl.sst.format.checksums import ChecksumType as StoredChecksum
+from bkctl.sst.format.corruption import Damage, DamageList
+from bkctl.sst.read.reader import SstReader
 from tests.soak import rounds
 from tests.sst.rocks import SHARED, records, write_sst
 from tests.sst.table_builder import (

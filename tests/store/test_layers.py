@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.reader import FileReader, SstReader
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.read.reader import FileReader, SstReader
+from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.layers import LayeredStore, LayerFile, build_layers
 from tests.soak import some
 

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.sst.reader import FileReader, SstReader
+from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.database import Database
 from tests.soak import rounds
 from tests.store.test_column_scan import Store, by_rocksdb, delete_a_range, opened

@@ -12,7 +12,7 @@ from rocksdict import AccessType, Options, Rdict
 
 from bkctl.codec.log import BLOCK_SIZE, TornTailError, blocks_of, read_blocks
 from bkctl.errors import CorruptionError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.manifest import ManifestState, read_manifest
 
 

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.sst.columns import Columns, decode_blocks
-from bkctl.sst.plain_blocks import PlainBlocks
+from bkctl.sst.read.batch_decoder import Columns, decode_blocks
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.store.merge import merge
 from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal

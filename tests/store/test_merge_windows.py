@@ -221,6 +221,6 @@ def test_one_long_key_among_many_makes_a_window_smaller(tmp_path, monkeypatch):
     keys = [b"row%04d" % i + bytes(900 * (i == 700)) for i in range(2000)]
     tables, rng = MadeTables(tmp_path), random.Random(1)
     tables.add(1, cut([(key, 1, VALUE, b"v") for key in keys], 20, rng), rng)
-    monkeypatch.setattr("bkctl.sst.columns._MAX_UNFOLDED", 200_000)
+    monkeypatch.setattr("bkctl.sst.read.batch_decoder._MAX_UNFOLDED", 200_000)
     assert scanned(tables, b"", END, 1 << 20) == [(key, b"v") for key in keys]
     tables.close()

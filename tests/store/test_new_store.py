@@ -11,7 +11,7 @@ import pytest
 from rocksdict import Rdict
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.new_store import TIKV_FAMILIES, NewStore
 from bkctl.store.source import Source, SourceOptions
 from tests.oracles import require_tool

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.manifest import LiveFile
 from bkctl.store.salvage import heal
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta

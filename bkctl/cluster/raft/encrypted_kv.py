@@ -14,9 +14,9 @@ from pathlib import Path
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.reader import SstReader
-from bkctl.sst.soundness import check_sound
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_sound
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.store.encrypted_database import EncryptedDatabase
 from bkctl.store.encrypted_writer import EncryptedWriter, LogPiece
 from bkctl.store.flush import flush_here

@@ -21,8 +21,8 @@ from rocksdict import (
 )
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.sst.soundness import check_sound
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_sound
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.blob_logs import mark_blob_indexes
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.merge import SEEK_CHUNK, MergedScan

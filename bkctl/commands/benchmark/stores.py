@@ -27,7 +27,7 @@ from bkctl.codec.tso import compose
 from bkctl.commands.benchmark import mixed_rows
 from bkctl.mvcc.batch import with_timestamps
 from bkctl.mvcc.keys import TS_SIZE
-from bkctl.sst.writer import Compression, SstWriter
+from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.ident import IDENT_KEY
 from bkctl.store.new_store import NewStore
 

@@ -50,7 +50,7 @@ from bkctl.repository.archive.names import check_new_name, default_backup_name
 from bkctl.repository.archive.report import RangeCounts, Report
 from bkctl.repository.holder import Life, parse_holder
 from bkctl.repository.lock import repository_lock
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage

@@ -27,8 +27,8 @@ from bkctl.process import heartbeat
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import making_files
 from bkctl.process.shortage import what_failed
-from bkctl.sst.soundness import check_ends
-from bkctl.sst.source import FileReader
+from bkctl.sst.check.validation import check_ends
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.url import OpenedStorage
 from bkctl.store.database import Database
 from bkctl.store.ident import has_plain_keys

@@ -19,8 +19,8 @@ from bkctl.mvcc.scan import EntryScanner
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.sst.damage import DamageList
-from bkctl.sst.reader import SstReader
+from bkctl.sst.format.corruption import DamageList
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError
 from bkctl.store.database import Database
 

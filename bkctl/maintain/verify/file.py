@@ -22,8 +22,8 @@ from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.sst.damage import DamageList
-from bkctl.sst.verify import verify_sst
+from bkctl.sst.check.verify import verify_sst
+from bkctl.sst.format.corruption import DamageList
 from bkctl.storage.base import NotFoundError, RandomReader
 from bkctl.store.ident import API_V1, has_plain_keys
 

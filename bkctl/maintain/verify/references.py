@@ -20,7 +20,7 @@ from bkctl.mvcc.keys import TS_SIZE, split_versioned
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.reader import SstReader
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.archive.layout import is_own
 from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.sst.format import is_magic
+from bkctl.sst.format.footer import is_magic
 from bkctl.storage.base import NotFoundError, RandomReader
 
 if TYPE_CHECKING:

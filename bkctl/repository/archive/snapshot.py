@@ -23,7 +23,7 @@ from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.reader import SstReader
 from bkctl.store.ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:

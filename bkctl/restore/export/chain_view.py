@@ -18,7 +18,7 @@ from bkctl.store.titan.stored import StoredValues
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.sst.unfold import Suffixes
+    from bkctl.sst.read.key_expansion import Suffixes
 
 _GROUP = 9
 

@@ -18,7 +18,7 @@ from bkctl.process.shortage import advice_on, reason_of
 from bkctl.restore.export.arrays import arrays_of, type_of
 from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.text_files import TextRows
-from bkctl.sst.writer import FinishedSst
+from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.model import Column
 
 if TYPE_CHECKING:

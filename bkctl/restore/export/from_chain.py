@@ -30,7 +30,7 @@ from bkctl.restore.export.schemas import Schemas, schemas_at_end
 from bkctl.restore.export.source import Specify, tables_to_export
 from bkctl.restore.export.tables import ExportedTables
 from bkctl.restore.export.task import ExportTask
-from bkctl.sst.writer import Compression
+from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage

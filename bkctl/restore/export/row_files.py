@@ -30,7 +30,7 @@ from bkctl.restore.export.pairs import Pairs, raw_pairs
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.restore.export.text_files import CsvRows, SqlRows
 from bkctl.restore.export.time_zone import zone_of
-from bkctl.sst.writer import FinishedSst
+from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.keys import META, RECORD_SIZE, TablePart
 from bkctl.tidb.rows import DamagedRowError
 from bkctl.tidb.table_rows import TableRows, data_columns

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from bkctl.codec.cipher import IV_SIZE, Cipher
 from bkctl.errors import CorruptionError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 
 
 class FileKey(Struct, frozen=True):

@@ -19,7 +19,7 @@ from msgspec import Struct
 from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.atrest.decrypted import FileKey
 from bkctl.store.atrest.file_dict import FILE_DICT, FileDictionary
 from bkctl.store.atrest.key_dict import KEY_DICT, KeyDictionary

@@ -4,7 +4,7 @@
     header   2BE0A614 (4) | version 1, 2 or 3 (4) | from version 2: flags (4)
              | from version 3: block size (8), which says how records are aligned
     record   crc32c of what follows (4) | size of the payload (4) | compression type (1) | payload
-    payload  plain, or compressed as blocks of format 2 are (`bkctl.sst.compression`):
+    payload  plain, or compressed as blocks of format 2 are (`bkctl.sst.format.compression`):
              varint length, key, varint length, value
     footer   metaindex handle, zeros up to 20 bytes | 2BE0A6148E39EDC6 (8) | crc32c of that (4)
 
@@ -22,18 +22,18 @@ from collections.abc import Sequence
 from bkctl.codec.crc32c import crc32c, masked_crc32c
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import meta_entries
-from bkctl.sst.compression import NONE, Decompressor
-from bkctl.sst.damage import located
-from bkctl.sst.format import (
+from bkctl.sst.format.blocks import meta_entries
+from bkctl.sst.format.compression import NONE, Decompressor
+from bkctl.sst.format.corruption import located
+from bkctl.sst.format.file_reader import SstSource
+from bkctl.sst.format.footer import (
     BLOCK_TRAILER_SIZE,
     MAX_BLOCK_SIZE,
     MAX_META_BLOCK_SIZE,
     BlockHandle,
     decode_handle,
 )
-from bkctl.sst.reader import DICTIONARY
-from bkctl.sst.source import SstSource
+from bkctl.sst.read.reader import DICTIONARY
 
 RECORD_HEADER_SIZE = 9
 FOOTER_SIZE = 32

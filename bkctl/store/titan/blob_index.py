@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.sst.walk import varints
+from bkctl.sst.read.entry_offsets import varints
 from bkctl.store.titan.log_entries import IN_FILES
 
 KIND = 0x11

@@ -18,7 +18,7 @@ import numpy as np
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.sst.source import FileReader
+from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.titan.blob_file import MAX_RECORD_SIZE, BlobFile, plain_size
 from bkctl.store.titan.blob_index import BlobIndexes
 from bkctl.store.titan.manifest import blob_name

@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, Mask
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.plain_blocks import PlainBlocks
+from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 _MAX_RUN = 1024
 _FEW_CELLS = 1 << 16

@@ -7,8 +7,8 @@ from itertools import islice
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.sst.columns import decode_blocks
-from bkctl.sst.reader import SstReader
+from bkctl.sst.read.batch_decoder import decode_blocks
+from bkctl.sst.read.reader import SstReader
 
 _PLAIN_BYTES = 1 << 20
 _BLOCKS_AT_A_TIME = 256

@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import meta_entries
-from bkctl.sst.index import HASH_SEARCH, TWO_LEVEL, WITH_FIRST_KEY, IndexShape
+from bkctl.sst.format.blocks import meta_entries
+from bkctl.sst.format.index import HASH_SEARCH, TWO_LEVEL, WITH_FIRST_KEY, IndexShape
 
 EXTERNAL_VERSION = "rocksdb.external_sst_file.version"
 GLOBAL_SEQNO = "rocksdb.external_sst_file.global_seqno"

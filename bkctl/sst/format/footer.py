@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.checksums import ChecksumType, context_modifier, stored_checksum
+from bkctl.sst.format.checksums import ChecksumType, context_modifier, stored_checksum
 
 BLOCK_TRAILER_SIZE = 5
 FOOTER_SIZE = 53

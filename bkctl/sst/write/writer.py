@@ -23,7 +23,7 @@ from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
 from bkctl.process.threads import Threads
-from bkctl.sst.table import Piece, TableBuilder
+from bkctl.sst.write.table_builder import Piece, TableBuilder
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

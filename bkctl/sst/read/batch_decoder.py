@@ -11,11 +11,11 @@ from msgspec import Struct
 from bkctl.codec.sorted_strings import first_differences
 from bkctl.codec.strings import I64, U64, ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.format import BLOCK_TRAILER_SIZE
-from bkctl.sst.plain_blocks import PADDING, PlainBlocks
-from bkctl.sst.unfold import Suffixes, unfold_all, unfold_chosen
-from bkctl.sst.walk import find_entries, find_runs, varints
+from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
+from bkctl.sst.read.entry_offsets import find_entries, find_runs, varints
+from bkctl.sst.read.key_expansion import Suffixes, unfold_all, unfold_chosen
+from bkctl.sst.read.uncompressed_blocks import PADDING, PlainBlocks
 
 MAX_KEY_SIZE = PADDING
 _MAX_UNFOLDED = 64 << 20

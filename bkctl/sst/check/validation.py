@@ -24,13 +24,13 @@ import numpy as np
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.blocks import KIND_VALUE, TRAILER_SIZE, kind_name
-from bkctl.sst.columns import Columns, decode_blocks, row_counts
-from bkctl.sst.damage import DamageList, FirstDamage
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.index import BINARY_SEARCH, TWO_LEVEL, IndexEntry, IndexShape
-from bkctl.sst.reader import INDEX, PROPERTIES, SstReader
-from bkctl.sst.source import SstSource
+from bkctl.sst.format.blocks import KIND_VALUE, TRAILER_SIZE, kind_name
+from bkctl.sst.format.corruption import DamageList, FirstDamage
+from bkctl.sst.format.file_reader import SstSource
+from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.format.index import BINARY_SEARCH, TWO_LEVEL, IndexEntry, IndexShape
+from bkctl.sst.read.batch_decoder import Columns, decode_blocks, row_counts
+from bkctl.sst.read.reader import INDEX, PROPERTIES, SstReader
 
 # As much as stays in a processor's cache while it is looked at.
 _PLAIN_BYTES = 1 << 20

@@ -9,7 +9,7 @@ import lz4.block
 import snappy
 import zstandard
 
-from bkctl.sst.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
+from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
 
 Compress = Callable[[memoryview], bytes]
 

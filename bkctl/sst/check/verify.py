@@ -13,11 +13,11 @@ a file whose writer did not note its format among the properties. The two differ
 from __future__ import annotations
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.damage import Damage, DamageList
-from bkctl.sst.format import FOOTER_SIZE
-from bkctl.sst.reader import SstReader
-from bkctl.sst.soundness import USER_KEY_FORMAT, EntriesCallback, SstCheck
-from bkctl.sst.source import SstSource
+from bkctl.sst.check.validation import USER_KEY_FORMAT, EntriesCallback, SstCheck
+from bkctl.sst.format.corruption import Damage, DamageList
+from bkctl.sst.format.file_reader import SstSource
+from bkctl.sst.format.footer import FOOTER_SIZE
+from bkctl.sst.read.reader import SstReader
 
 
 def verify_sst(

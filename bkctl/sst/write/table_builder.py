@@ -23,14 +23,14 @@ from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.checksums import ChecksumType
-from bkctl.sst.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
-from bkctl.sst.compressors import compressor
-from bkctl.sst.encode import encode_blocks, encode_index
-from bkctl.sst.format import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
-from bkctl.sst.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
-from bkctl.sst.reuse import BlockRows, from_row, whole_blocks
+from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.format.checksums import ChecksumType
+from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
+from bkctl.sst.format.compressors import compressor
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
+from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
+from bkctl.sst.write.block_encoder import encode_blocks, encode_index
+from bkctl.sst.write.block_reuse import BlockRows, from_row, whole_blocks
 
 FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own

@@ -15,16 +15,16 @@ from functools import cached_property
 from bkctl.codec.crc32c import masked_crc32c, stored_crc32c
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import data_entries, meta_entries
-from bkctl.sst.checksums import (
+from bkctl.sst.format.blocks import data_entries, meta_entries
+from bkctl.sst.format.checksums import (
     ChecksumType,
     context_modifier,
     stored_checksum,
 )
-from bkctl.sst.columns import index_columns, user_keys
-from bkctl.sst.compression import Decompressor
-from bkctl.sst.damage import located
-from bkctl.sst.format import (
+from bkctl.sst.format.compression import Decompressor
+from bkctl.sst.format.corruption import located
+from bkctl.sst.format.file_reader import CachedReader, FileReader, SstSource
+from bkctl.sst.format.footer import (
     BLOCK_TRAILER_SIZE,
     FOOTER_SIZE,
     MAX_BLOCK_SIZE,
@@ -34,11 +34,11 @@ from bkctl.sst.format import (
     decode_handle,
     parse_footer,
 )
-from bkctl.sst.index import TWO_LEVEL, WITH_FIRST_KEY, IndexEntry, IndexShape, index_entries
-from bkctl.sst.packed_blocks import PackedBlocks
-from bkctl.sst.plain_blocks import PlainBlocks
-from bkctl.sst.properties import TableProperties, parse_properties, without_global_seqno
-from bkctl.sst.source import CachedReader, FileReader, SstSource
+from bkctl.sst.format.index import TWO_LEVEL, WITH_FIRST_KEY, IndexEntry, IndexShape, index_entries
+from bkctl.sst.format.properties import TableProperties, parse_properties, without_global_seqno
+from bkctl.sst.read.batch_decoder import index_columns, user_keys
+from bkctl.sst.read.compressed_blocks import PackedBlocks
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 __all__ = ["FileReader", "SstReader", "SstSource", "TableProperties"]
 

@@ -25,13 +25,13 @@ from msgspec import Struct
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.checksums import context_modifier, stored_checksum
-from bkctl.sst.format import BlockHandle
-from bkctl.sst.index import IndexEntry
-from bkctl.sst.reader import SstReader
-from bkctl.sst.soundness import sound_index
-from bkctl.sst.source import SstSource
+from bkctl.sst.check.validation import sound_index
+from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.format.checksums import context_modifier, stored_checksum
+from bkctl.sst.format.file_reader import SstSource
+from bkctl.sst.format.footer import BlockHandle
+from bkctl.sst.format.index import IndexEntry
+from bkctl.sst.read.reader import SstReader
 
 _PLAIN_BYTES = 4 << 20
 _PIECE = 1 << 20

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from bkctl.codec.stored_blocks import StoredBlock
-from bkctl.sst.compression import Body, Decompressor
-from bkctl.sst.damage import located
-from bkctl.sst.format import BLOCK_TRAILER_SIZE, MAX_BLOCK_SIZE, BlockHandle
-from bkctl.sst.plain_blocks import PlainBlocks
+from bkctl.sst.format.compression import Body, Decompressor
+from bkctl.sst.format.corruption import located
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, MAX_BLOCK_SIZE, BlockHandle
+from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 
 class PackedBlocks(Struct, frozen=True):

@@ -22,8 +22,8 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import TRAILER_SIZE, entries_end
-from bkctl.sst.format import BlockHandle, decode_handle
+from bkctl.sst.format.blocks import TRAILER_SIZE, entries_end
+from bkctl.sst.format.footer import BlockHandle, decode_handle
 
 BINARY_SEARCH = 0
 HASH_SEARCH = 1

@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, every, put
 from bkctl.errors import CorruptionError
-from bkctl.sst.blocks import TRAILER_SIZE
+from bkctl.sst.format.blocks import TRAILER_SIZE
 
 RESTART_INTERVAL = 16
 # Sequence number 0, kind 1 (a value): what a file made to be ingested has behind each key.

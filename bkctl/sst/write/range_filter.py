@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from bkctl.sst.reader import SstReader
-from bkctl.sst.source import SstSource
-from bkctl.sst.writer import Compression, FinishedSst, SstWriter
+from bkctl.sst.format.file_reader import SstSource
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 
 _BATCH_RECORDS = 1024
 _BATCH_BYTES = 1 << 20

@@ -29,7 +29,7 @@ from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.process.shortage import starved
-from bkctl.sst.format import BLOCK_TRAILER_SIZE
+from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 
 NONE = 0
 SNAPPY = 1

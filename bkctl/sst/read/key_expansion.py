@@ -19,8 +19,8 @@ import numpy as np
 from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, U64, Mask, every, gather, prefix_masks
-from bkctl.sst.blocks import TRAILER_SIZE
-from bkctl.sst.walk import Entries, Numbers
+from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.sst.read.entry_offsets import Entries, Numbers
 
 SUFFIX_SIZE = 8
 # Where more of the entries than that are chosen, unfolding all of them costs no more.

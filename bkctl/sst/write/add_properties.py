@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.checksums import stored_checksum
-from bkctl.sst.compression import NONE
-from bkctl.sst.format import BlockHandle, encode_footer, encode_handle
-from bkctl.sst.reader import PROPERTIES, SstReader
-from bkctl.sst.table import meta_block
+from bkctl.sst.format.checksums import stored_checksum
+from bkctl.sst.format.compression import NONE
+from bkctl.sst.format.footer import BlockHandle, encode_footer, encode_handle
+from bkctl.sst.read.reader import PROPERTIES, SstReader
+from bkctl.sst.write.table_builder import meta_block
 
 _EXTENSIBLE = range(1, 6)
 

@@ -1,0 +1,1 @@
+"""Read SST files, record by record or in vectorized batches."""

@@ -1,0 +1,1 @@
+"""Write SST files, or rewrite a part of one."""
