@@ -75,7 +75,7 @@ from bkctl.repository.archive.table_keys import keys_to_back_up
 from bkctl.repository.lock import RepositoryLock, of_store, repository_lock
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
-from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 _CLOCK_IS_BEHIND = (
     "the store was written to after this machine's now: one of the clocks is wrong, and garbage "

@@ -26,8 +26,8 @@ from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.ident import API_V1
-from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
     from pathlib import Path

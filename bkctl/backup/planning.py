@@ -21,7 +21,7 @@ from bkctl.regions.plan import BackupRange, Plan, make_plan
 from bkctl.repository.archive.coverage import CoveredKeys, KeySet, UncoveredKeys
 from bkctl.store.families import BLOB_FAMILY
 from bkctl.store.ident import API_V1
-from bkctl.tidb.keys import META, META_END
+from bkctl.tidb.tablecodec import META, META_END
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft.open_store import OpenStore

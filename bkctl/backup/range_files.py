@@ -25,7 +25,7 @@ from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.long_values import LongValues
 from bkctl.mvcc.table_cuts import by_part
 from bkctl.regions.plan import BackupRange
-from bkctl.tidb.keys import TablePart
+from bkctl.tidb.tablecodec import TablePart
 
 
 class RangeFiles:

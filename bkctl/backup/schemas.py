@@ -30,12 +30,12 @@ from bkctl.repository.archive.tables import (
     TableNotes,
 )
 from bkctl.store.ident import API_V1
-from bkctl.tidb.collations import read_new_collations
-from bkctl.tidb.counters import for_br_restore
-from bkctl.tidb.create_table import quoted
-from bkctl.tidb.keys import META, META_END, part_of, table_of, table_prefix
-from bkctl.tidb.schemas import SchemaReader, TableInfo, to_json
+from bkctl.tidb.row.collations import read_new_collations
+from bkctl.tidb.schema.counters import for_br_restore
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, to_json
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

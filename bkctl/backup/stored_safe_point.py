@@ -22,9 +22,9 @@ from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
 from bkctl.mvcc.write import DELETE, PUT, WriteRecord, parse_write
-from bkctl.tidb.keys import TablePart
-from bkctl.tidb.rows import text_in_handle, text_in_row
-from bkctl.tidb.schemas import SchemaReader, TableInfo
+from bkctl.tidb.row.decode import text_in_handle, text_in_row
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.tablecodec import TablePart
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest

@@ -109,7 +109,7 @@ def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) 
     from bkctl.repository.archive.checkpoint import read_checkpoints
     from bkctl.repository.archive.table_keys import tables_of_files
     from bkctl.storage.url import open_storage
-    from bkctl.tidb.names import TableNames
+    from bkctl.tidb.schema.table_names import TableNames
 
     # Without names, errors say no less.
     with contextlib.suppress(BkctlError), open_storage(storage) as opened:

@@ -194,7 +194,7 @@ def export(
     from bkctl.restore.export.export import export_workers, plan_export
     from bkctl.restore.export.place import folder_of
     from bkctl.storage.url import load_backend, open_storage
-    from bkctl.tidb.names import TableNames
+    from bkctl.tidb.schema.table_names import TableNames
     from bkctl.ui.progress import make_listener
 
     is_of_stores = bool(db) and _is_of_stores(ctx, backups.storage)

@@ -16,7 +16,7 @@ from bkctl.commands.repository_options import Backups
 from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_window
-from bkctl.tidb.keys import table_of
+from bkctl.tidb.tablecodec import table_of
 from bkctl.ui import log, naming, redaction
 from bkctl.ui.keys import describe_key
 from bkctl.ui.output import Page, print_json

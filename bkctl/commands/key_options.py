@@ -15,8 +15,8 @@ from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_window
 if TYPE_CHECKING:
     from bkctl.backup.request import WindowReader
     from bkctl.security import Tls
-    from bkctl.tidb.named_keys import NamedKeys
-    from bkctl.tidb.schemas import SchemaReader
+    from bkctl.tidb.schema.meta_reader import SchemaReader
+    from bkctl.tidb.schema.named_keys import NamedKeys
 
 _MAX_DIGITS = 20
 
@@ -133,7 +133,7 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             raise UsageError("--raw: raw pairs are in no tables; write keys in hexadecimal")
 
         def read(schemas: SchemaReader) -> tuple[bytes, bytes]:
-            from bkctl.tidb.named_keys import NamedKeys
+            from bkctl.tidb.schema.named_keys import NamedKeys
 
             return self.window_by(NamedKeys.read(schemas, self.named))
 

@@ -39,7 +39,7 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
         return os.fsencode(text)
     if key_format is KeyFormat.ESCAPED:
         return _ESCAPE.sub(_unescape, os.fsencode(text))
-    from bkctl.tidb.keys import parse_written
+    from bkctl.tidb.tablecodec import parse_written
 
     text = text.strip()
     if (raw_key := parse_written(text)) is not None:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import Plan
     from bkctl.repository.archive.coverage import KeySet
     from bkctl.store.source import SourceOptions
-    from bkctl.tidb.schemas import SchemaReader
+    from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
 
     Choose = Callable[[SchemaReader], KeySet]
@@ -236,7 +236,7 @@ def _with_tables(
     from bkctl.backup.cover import limited_to
     from bkctl.backup.peek import peek_schemas
     from bkctl.backup.workers import backup_workers
-    from bkctl.tidb.names import TableNames
+    from bkctl.tidb.schema.table_names import TableNames
 
     try:
         with (

@@ -18,7 +18,7 @@ from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import reason_of
-from bkctl.tidb.renames import Renames
+from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tikv.sql import SqlServer
 from bkctl.ui import log
 from bkctl.ui.human import format_count, format_duration, format_size

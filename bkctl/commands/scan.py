@@ -15,7 +15,7 @@ from bkctl.commands.get import NOT_COVERED, Backup, BackupChoice, check_choice, 
 from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
-from bkctl.tidb.keys import table_of
+from bkctl.tidb.tablecodec import table_of
 from bkctl.ui import log, naming
 from bkctl.ui.keys import describe_key
 from bkctl.ui.output import OutputRows, Page, print_json_lists

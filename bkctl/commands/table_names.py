@@ -22,7 +22,7 @@ def know_tables(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> N
     from bkctl.repository.details import named_tables
     from bkctl.repository.reading import open_chain
     from bkctl.storage.url import open_storage
-    from bkctl.tidb.names import TableNames
+    from bkctl.tidb.schema.table_names import TableNames
 
     naming.use(None)
     with contextlib.suppress(BkctlError), open_storage(spec) as storage:

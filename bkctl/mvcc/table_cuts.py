@@ -16,7 +16,7 @@ import numpy as np
 from bkctl.codec.strings import U8, ByteStrings, gather
 from bkctl.mvcc.entries import EntryBatch
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
-from bkctl.tidb.keys import TablePart, part_of
+from bkctl.tidb.tablecodec import TablePart, part_of
 
 _TABLES, _BEHIND_TABLES = b"zt", b"zu"
 _RECORD_HEAD, _INDEX_HEAD = 13, 22

@@ -14,13 +14,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from bkctl.repository.archive.table_keys import tables_in, tables_named_in
-from bkctl.tidb.named_keys import NamedKeys, may_be_in
-from bkctl.tidb.names import TableNames
+from bkctl.tidb.schema.named_keys import NamedKeys, may_be_in
+from bkctl.tidb.schema.table_names import TableNames
 
 if TYPE_CHECKING:
     from bkctl.repository.archive.backup_dir import BackupDir
     from bkctl.repository.archive.tables import TableNotes
-    from bkctl.tidb.schemas import SchemaReader, TableInfo
+    from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 
 _MAX_BYTES = 32 << 20
 # To look into one takes milliseconds on a disk, and some requests to a cloud.

@@ -16,7 +16,7 @@ from bkctl.repository.contents import FamilyTotals, RegionTotals, total_by_famil
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError, Storage
-from bkctl.tidb.names import TableNames
+from bkctl.tidb.schema.table_names import TableNames
 
 _LARGEST = 10
 _MAX_SCHEMA_BYTES = 64 << 20

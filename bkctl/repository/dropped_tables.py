@@ -18,8 +18,14 @@ from bkctl.repository.catalog import open_backup
 from bkctl.repository.reading import open_chain
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
-from bkctl.tidb.ddl_jobs import DROP_SCHEMA, RECOVER_SCHEMA, RECOVER_TABLE, DdlJob, decode_jobs
-from bkctl.tidb.keys import TablePart
+from bkctl.tidb.schema.ddl_jobs import (
+    DROP_SCHEMA,
+    RECOVER_SCHEMA,
+    RECOVER_TABLE,
+    DdlJob,
+    decode_jobs,
+)
+from bkctl.tidb.tablecodec import TablePart
 
 _HISTORY_TABLE = "mysql.tidb_ddl_history"
 
@@ -85,7 +91,7 @@ class DropHistory:
 
     def _read_history(self, name: str) -> Iterator[DdlJob]:
         """Yield the jobs of a full backup's history table, in the order of their IDs."""
-        from bkctl.tidb.rows import text_in_row
+        from bkctl.tidb.row.decode import text_in_row
 
         chain = open_chain(self._storage, name, cipher=self._storage.meta_cipher)
         for table in chain.tables():

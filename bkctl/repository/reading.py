@@ -51,13 +51,13 @@ from bkctl.repository.contents import family_of_file
 from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, link_of
 from bkctl.repository.summary import BackupSummary, summarize
 from bkctl.storage.base import NotFoundError, Storage, read_many
-from bkctl.tidb.keys import SCHEMAS, SCHEMAS_END
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.tidb.named_keys import NamedKeys
-    from bkctl.tidb.schemas import TableInfo
+    from bkctl.tidb.schema.meta_reader import TableInfo
+    from bkctl.tidb.schema.named_keys import NamedKeys
 
 
 class KeyState(str, Enum):

@@ -10,10 +10,10 @@ from msgspec import Struct
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
 from bkctl.repository.reading import Answer, ChainReader
-from bkctl.tidb.keys import MAX_TABLE_ID, RECORD_SIZE, row_of, table_of
+from bkctl.tidb.tablecodec import MAX_TABLE_ID, RECORD_SIZE, row_of, table_of
 
 if TYPE_CHECKING:
-    from bkctl.tidb.model import Table
+    from bkctl.tidb.schema.table_info import Table
 
 Row = Mapping[str, bytes | None]
 """A row's values by the names of their columns, as the texts that SQL gives; None is NULL."""
@@ -83,8 +83,8 @@ class RowReader:
         return self._tables[table_id]
 
     def _find(self, table_id: int) -> _Known:
-        from bkctl.tidb.stored_default import with_read_time
-        from bkctl.tidb.support import UnsupportedTableError, read_known_model
+        from bkctl.tidb.values.encode_default import with_read_time
+        from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
 
         table = self._reader.table(table_id)
         if table is not None:
@@ -128,8 +128,8 @@ def _of(answer: Answer) -> _Of:
 
 def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterator[Entry]:
     """Rows of one table, which are read side by side; if that fails, each by itself."""
-    from bkctl.tidb.rows import DamagedRowError
-    from bkctl.tidb.table_rows import shown_rows
+    from bkctl.tidb.row.decode import DamagedRowError
+    from bkctl.tidb.values.table_decoder import shown_rows
 
     handles = ByteStrings.of([each.key[RECORD_SIZE:] for each in group])
     values = ByteStrings.of([each.value or b"" for each in group])

@@ -10,12 +10,23 @@ from msgspec.structs import replace
 from bkctl.errors import UsageError
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.table_keys import tables_at_end
-from bkctl.tidb.model import PUBLIC, Column, ForeignKey, Name, PartitionDefinition, Table
-from bkctl.tidb.renames import Renames, TableName, with_new_names
-from bkctl.tidb.schemas import Document, SchemaReader, TableInfo
-from bkctl.tidb.stored_default import describe_read_time, with_read_time
-from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
+from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
+from bkctl.tidb.schema.table_info import (
+    PUBLIC,
+    Column,
+    ForeignKey,
+    Name,
+    PartitionDefinition,
+    Table,
+)
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
+from bkctl.tidb.values.supported_features import (
+    UnsupportedTableError,
+    describe_omissions,
+    read_supported_model,
+)
 
 ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
 """What is restored where no filter says it."""

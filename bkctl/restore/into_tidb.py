@@ -39,15 +39,15 @@ from bkctl.restore.target_cluster import Layout, Reader, borders_of, check_layou
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.ident import API_V1, API_V2
-from bkctl.tidb.collations import new_collations
-from bkctl.tidb.create_table import quoted
-from bkctl.tidb.keys import table_prefix
-from bkctl.tidb.likeness import differences, losses
-from bkctl.tidb.model import Table, read_model
-from bkctl.tidb.moved_table import MovedPart, indexes_to_rebuild, moved_parts
-from bkctl.tidb.renames import Renames, TableName
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.rewrite.compare_created import differences, losses
+from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild, moved_parts
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName
+from bkctl.tidb.row.collations import new_collations
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.table_info import Table, read_model
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.splitting import scatter_regions, split_regions
 from bkctl.tikv.sql import SqlClient, SqlServer, StatementRejectedError

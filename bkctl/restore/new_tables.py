@@ -12,8 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.errors import UsageError
 from bkctl.restore.chosen_tables import ChosenTable, databases_of
-from bkctl.tidb.check_names import with_unique_check_names
-from bkctl.tidb.create_table import (
+from bkctl.tidb.rewrite.check_names import with_unique_check_names
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import (
     add_foreign_key,
     create_database,
     create_statement,
@@ -21,9 +22,8 @@ from bkctl.tidb.create_table import (
     index_definition,
     quoted,
 )
-from bkctl.tidb.model import Index
-from bkctl.tidb.renames import TableName
-from bkctl.tidb.sequences import restart_statements
+from bkctl.tidb.schema.sequences import restart_statements
+from bkctl.tidb.schema.table_info import Index
 from bkctl.tikv.sql import SqlClient, SqlError, StatementRejectedError
 
 _MAX_NAME = 64

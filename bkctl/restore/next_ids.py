@@ -12,10 +12,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from bkctl.tidb.counters import MAX_SIGNED, MAX_UNSIGNED
-from bkctl.tidb.create_table import quoted
-from bkctl.tidb.model import AUTO_INCREMENT, UNSIGNED, Table
-from bkctl.tidb.sequences import last_value
+from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.sequences import last_value
+from bkctl.tidb.schema.table_info import AUTO_INCREMENT, UNSIGNED, Table
 from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 

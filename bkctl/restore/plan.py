@@ -28,7 +28,7 @@ from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 from bkctl.store.ident import has_plain_keys
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.reading import ChainReader
 from bkctl.restore.table_ids import OF_TIDB, counter_in
 from bkctl.restore.target_cluster import Reader
-from bkctl.tidb.keys import TablePart
-from bkctl.tidb.same_table import change_between, has_rows, is_cached
-from bkctl.tidb.schemas import SchemaReader, TableInfo
+from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import TablePart
 
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4

@@ -23,21 +23,21 @@ from bkctl.process import interrupts
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.reading import ChainReader
 from bkctl.restore.target_cluster import Layout, Reader
-from bkctl.tidb.cluster_settings import (
+from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
     TtlTable,
     disable_ttl,
     read_cluster_settings,
 )
-from bkctl.tidb.placement_policies import (
+from bkctl.tidb.settings.placement_policies import (
     PlacementPolicy,
     Rule,
     UnsupportedPolicyError,
     build_rule_group,
     derive_rules,
 )
-from bkctl.tidb.resource_groups import ResourceGroup
+from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.pd_config import PdConfig
 from bkctl.tikv.transaction import Transaction

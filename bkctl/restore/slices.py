@@ -14,8 +14,8 @@ from bkctl.process.shortage import what_failed
 from bkctl.repository.reading import ChainReader, open_chain
 from bkctl.restore.new_records import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
-from bkctl.tidb.model import Table
-from bkctl.tidb.moved_table import MovedPart, moved_parts
+from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
+from bkctl.tidb.schema.table_info import Table
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -24,8 +24,8 @@ from bkctl.repository.summary import BackupSummary
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.target_cluster import Layout, Reader
 from bkctl.storage.base import Storage
-from bkctl.tidb.keys import META, META_END, SCHEMAS, SCHEMAS_END, string_key, table_prefix
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, string_key, table_prefix
 from bkctl.tikv.pd import PdClient
 
 if TYPE_CHECKING:

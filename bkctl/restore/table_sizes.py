@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.restore.plan import RestorePlan
-from bkctl.tidb.keys import TablePart, part_of, table_prefix
+from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
 
 
 class TableSize(Struct, frozen=True):

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import format_ts
 from bkctl.repository.reading import Answer, KeyState
 from bkctl.repository.table_rows import Entry
-from bkctl.tidb.model import Bits
+from bkctl.tidb.schema.table_info import Bits
 from bkctl.ui.keys import describe_key, shorten_middle
 from bkctl.ui.output import UNLIMITED_WIDTH, Page
 

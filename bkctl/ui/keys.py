@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 
 from bkctl.codec.escaped import escaped
-from bkctl.tidb.keys import table_of
+from bkctl.tidb.tablecodec import table_of
 from bkctl.ui import naming, redaction
 from bkctl.ui.printable import printable
 
@@ -24,7 +24,7 @@ _TABLE_SIZE = 1 + _NUMBER_SIZE
 # Ids are handed out one by one; a larger one is text that happens to begin with a t.
 _MAX_TABLE_ID = 1 << 48
 _MARKS = {b"_r": "r", b"_i": "i"}
-# Where files of tables end: see `bkctl.tidb.keys`.
+# Where files of tables end: see `bkctl.tidb.tablecodec`.
 _BEHIND_ROWS = b"\xff" * 9
 _ELLIPSIS = "…"
 _HEX_OF_TABLES = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")

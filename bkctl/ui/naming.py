@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from bkctl.tidb.names import TableNames
+    from bkctl.tidb.schema.table_names import TableNames
 
 _known: TableNames | None = None
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.tidb.keys import TablePart
+from bkctl.tidb.tablecodec import TablePart
 from tests.archive.br_archives import BrArchive, schema
 from tests.archive.made_backups import put
 from tests.oracles import require_shared

@@ -15,7 +15,7 @@ import pymysql
 import pytest
 from pymysql import converters
 
-from bkctl.tidb.create_table import quoted
+from bkctl.tidb.schema.ddl import quoted
 from tests.export.exported import Row
 from tests.storage.servers import free_port
 

@@ -8,10 +8,10 @@ import pytest
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.restore.export.arrays import TooNarrowError, array_of
-from bkctl.tidb import values as kinds
-from bkctl.tidb.cells import SLACK
-from bkctl.tidb.model import UNSIGNED, Column, FieldType, Name
-from bkctl.tidb.table_rows import ColumnCells
+from bkctl.tidb.row.cells import SLACK
+from bkctl.tidb.schema.table_info import UNSIGNED, Column, FieldType, Name
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 def cells_of(*values: bytes) -> ColumnCells:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import zstandard
 
-from bkctl.tidb.create_table import quoted
+from bkctl.tidb.schema.ddl import quoted
 from tests.export import awkward
 from tests.export.exported import RealTidb, Row, export
 from tests.export.mariadb import Server, running

@@ -10,8 +10,8 @@ import pytest
 from bkctl.restore.export.comments import with_client_safe_comments
 from bkctl.restore.export.schema_files import SchemaFiles
 from bkctl.restore.export.tables import ExportedTable
-from bkctl.tidb.model import read_model
-from bkctl.tidb.schemas import DatabaseInfo
+from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.tidb.schema.table_info import read_model
 from tests.tidb.made import Json, column, index, name_of, table_info
 
 SHOP = DatabaseInfo(1, "shop", {"charset": "utf8mb4"})

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from bkctl.repository.reading import open_chain
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.tidb.create_table import create_statement, quoted
-from bkctl.tidb.keys import TablePart
-from bkctl.tidb.model import PRIMARY, Column, Table, read_model
-from bkctl.tidb.renumbered_rows import RowIds
-from bkctl.tidb.schemas import SchemaReader
-from bkctl.tidb.stored_default import stored_default
+from bkctl.tidb.rewrite.rewrite_rows import RowIds
+from bkctl.tidb.schema.ddl import create_statement, quoted
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.table_info import PRIMARY, Column, Table, read_model
+from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.values.encode_default import stored_default
 from tests.commands.console import bkctl
 from tests.lives.inline import inline
 from tests.real.conftest import Unpacked

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.tidb.keys import table_prefix
+from bkctl.tidb.tablecodec import table_prefix
 from tests.commands.console import bkctl
 from tests.releases.make import CIPHER, ENDS
 from tests.releases.stored import RELEASES, Stored, scanned

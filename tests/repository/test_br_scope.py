@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.tidb.keys import TablePart
+from bkctl.tidb.tablecodec import TablePart
 from tests.archive.br_table_backups import (
     ADD_INDEX,
     ADD_PARTITION,

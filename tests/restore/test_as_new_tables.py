@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.tidb.keys import TablePart
+from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.transaction import Transaction
 from tests.archive.br_archives import BrArchive, schema
 from tests.archive.made_backups import put

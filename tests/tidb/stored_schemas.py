@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-from bkctl.tidb.schemas import Document, SchemaReader
+from bkctl.tidb.schema.meta_reader import Document, SchemaReader
 from tests.tidb.made import Json, meta_key, name_of
 
 

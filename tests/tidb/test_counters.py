@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from bkctl.tidb.counters import MAX_SIGNED, MAX_UNSIGNED, for_br_restore, with_counters
-from bkctl.tidb.model import Table, read_model
-from bkctl.tidb.schemas import Document
-from bkctl.tidb.sequences import restart_statements
+from bkctl.tidb.schema.counters import MAX_SIGNED, MAX_UNSIGNED, for_br_restore, with_counters
+from bkctl.tidb.schema.meta_reader import Document
+from bkctl.tidb.schema.sequences import restart_statements
+from bkctl.tidb.schema.table_info import Table, read_model
 from tests.tidb.made import column, sequence_info, table_info
 from tests.tidb.stored_schemas import StoredSchemas
 

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.tidb.create_table import (
+from bkctl.tidb.schema.ddl import (
     add_foreign_key,
     create_database,
     create_statement,
     default_statements,
     quoted,
 )
-from bkctl.tidb.model import read_model
+from bkctl.tidb.schema.table_info import read_model
 from tests.tidb.made import Json, column, index, name_of, partitioned, table_info
 from tests.tidb.random_ddl import TTL_UNITS
 

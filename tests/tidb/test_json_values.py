@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.tidb.json_values import json_for_loading, json_text
+from bkctl.tidb.values.json_text import json_for_loading, json_text
 from tests.tidb.sql_json import ARRAY, DATE, OPAQUE, Special, stored_json
 
 

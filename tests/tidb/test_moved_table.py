@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.tidb.likeness import differences
-from bkctl.tidb.model import Table, read_model
-from bkctl.tidb.moved_table import indexes_to_rebuild, moved_parts
+from bkctl.tidb.rewrite.compare_created import differences
+from bkctl.tidb.rewrite.id_mapping import indexes_to_rebuild, moved_parts
+from bkctl.tidb.schema.table_info import Table, read_model
 from tests.tidb.made import column, index, partitioned, table_info
 
 

@@ -7,9 +7,9 @@ import json
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.tidb.named_keys import NamedKeys
-from bkctl.tidb.names import TableNames
-from bkctl.tidb.schemas import TableInfo, read_database, read_table
+from bkctl.tidb.schema.meta_reader import TableInfo, read_database, read_table
+from bkctl.tidb.schema.named_keys import NamedKeys
+from bkctl.tidb.schema.table_names import TableNames
 from bkctl.ui import naming
 from bkctl.ui.keys import describe_key
 from tests.tidb.made import (

@@ -6,8 +6,12 @@ from typing import Any
 
 import pytest
 
-from bkctl.tidb.model import PUBLIC, Name
-from bkctl.tidb.placement_policies import PlacementPolicy, UnsupportedPolicyError, derive_rules
+from bkctl.tidb.schema.table_info import PUBLIC, Name
+from bkctl.tidb.settings.placement_policies import (
+    PlacementPolicy,
+    UnsupportedPolicyError,
+    derive_rules,
+)
 
 
 def policy(**options: Any) -> PlacementPolicy:

@@ -14,7 +14,7 @@ import pytest
 from bkctl.restore.export.schema_files import SchemaFiles
 from bkctl.restore.export.schemas import Schemas
 from bkctl.restore.export.tables import chosen_tables
-from bkctl.tidb.schemas import DatabaseInfo, read_table, to_json
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from tests.commands.console import process
 from tests.tidb.random_columns import quote
 from tests.tidb.random_ddl import Definition, random_definition

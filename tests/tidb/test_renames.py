@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.tidb.renames import Renames, with_new_names
+from bkctl.tidb.rewrite.rename_rules import Renames, with_new_names
 
 
 def test_tables_win_over_their_databases() -> None:

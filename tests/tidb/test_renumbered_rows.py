@@ -8,8 +8,8 @@ import struct
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.tidb.renumbered_rows import EntryIds, RowIds, without_checksum
-from bkctl.tidb.stored_value import StoredValue
+from bkctl.tidb.rewrite.rewrite_rows import EntryIds, RowIds, without_checksum
+from bkctl.tidb.values.encode_value import StoredValue
 from tests.tidb.made import number, row_v1, row_v2
 
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.tidb.rows import text_in_handle, text_in_row
+from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from tests.tidb.made import eb, number, row_v1, row_v2
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import UsageError
-from bkctl.tidb.model import read_model
-from bkctl.tidb.table_rows import shown_rows
+from bkctl.tidb.schema.table_info import read_model
+from bkctl.tidb.values.table_decoder import shown_rows
 from tests.tidb import made
 from tests.tidb.sql_values import (
     BIT,

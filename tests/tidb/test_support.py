@@ -6,9 +6,13 @@ from typing import Any
 
 import pytest
 
-from bkctl.tidb.model import Table
-from bkctl.tidb.schemas import DatabaseInfo, read_table, to_json
-from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
+from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.values.supported_features import (
+    UnsupportedTableError,
+    describe_omissions,
+    read_supported_model,
+)
 from tests.tidb.made import column, index, name_of, partitioned, sequence_info, table_info
 
 KEY = column(1, "id", 515, 8)

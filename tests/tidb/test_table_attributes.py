@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from bkctl.tidb.table_attributes import read_attributes
+from bkctl.tidb.settings.table_attributes import read_attributes
 from tests.tidb.made import Json, partitioned, table_info
 
 PLAIN = table_info(10, "t")

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.tidb.model import read_model
-from bkctl.tidb.rows import DamagedRowError
-from bkctl.tidb.table_rows import shown_rows
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.schema.table_info import read_model
+from bkctl.tidb.values.table_decoder import shown_rows
 from tests.soak import rounds
 from tests.tidb import made
 from tests.tidb.made_rows import MadeRow, MadeTable

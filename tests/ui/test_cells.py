@@ -1,6 +1,6 @@
 import pytest
 
-from bkctl.tidb.model import Bits
+from bkctl.tidb.schema.table_info import Bits
 from bkctl.ui.answers import row_document, row_in_line, row_lines
 from bkctl.ui.output import UNLIMITED_WIDTH, Page
 

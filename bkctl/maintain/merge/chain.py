@@ -35,7 +35,7 @@ from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, 
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.store.ident import has_plain_keys
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -20,7 +20,7 @@ from bkctl.repository.archive.names import META_NAME
 from bkctl.repository.archive.schema_message import SchemaEntry, read_entry
 
 if TYPE_CHECKING:
-    from bkctl.tidb.ddl_jobs import DdlJob
+    from bkctl.tidb.schema.ddl_jobs import DdlJob
 
 _MAX_OBJECTS = 65_536
 _MAX_DEPTH = 8
@@ -39,7 +39,7 @@ def schema_entries(backup_dir: BackupDir) -> Iterator[SchemaEntry]:
 
 def ddl_jobs(backup_dir: BackupDir) -> Iterator[DdlJob]:
     """Yield the DDL jobs that br recorded. Raise as `BackupDir.load_meta` does."""
-    from bkctl.tidb.ddl_jobs import decode_jobs
+    from bkctl.tidb.schema.ddl_jobs import decode_jobs
 
     def decode(stream: ByteStream, end: int, where: str) -> list[DdlJob]:
         return decode_jobs(stream.take(end - stream.position) or b"null", where)

@@ -13,9 +13,15 @@ from bkctl.repository.archive.messages import parsed
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.schema_entries import schema_entries
 from bkctl.repository.archive.snapshot import BackupSnapshot
-from bkctl.tidb.keys import META, META_END, table_prefix
-from bkctl.tidb.schemas import DatabaseInfo, SchemaReader, TableInfo, read_database, read_table
+from bkctl.tidb.schema.meta_reader import (
+    DatabaseInfo,
+    SchemaReader,
+    TableInfo,
+    read_database,
+    read_table,
+)
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import META, META_END, table_prefix
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -18,7 +18,7 @@ from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.messages import parsed
 from bkctl.repository.archive.schema_entries import ddl_jobs, schema_entries
-from bkctl.tidb.keys import table_prefix
+from bkctl.tidb.tablecodec import table_prefix
 
 _SHOWN_NAMES = 4
 _H = TypeVar("_H", bound=Hashable)
@@ -170,7 +170,7 @@ def read_table_scope(
 
 def _read_tables(backup_dir: BackupDir, databases: set[str]) -> Iterator[ScopedTable]:
     """Yield the tables, and add the names of all databases to `databases`."""
-    from bkctl.tidb.schemas import read_database, read_table
+    from bkctl.tidb.schema.meta_reader import read_database, read_table
 
     encoded, database = b"", None
     for entry in schema_entries(backup_dir):
@@ -187,7 +187,7 @@ def _read_tables(backup_dir: BackupDir, databases: set[str]) -> Iterator[ScopedT
 
 
 def _read_ddl_effects(backup_dir: BackupDir, start_ts: int) -> DdlEffects:
-    from bkctl.tidb.ddl_jobs import EXCHANGE_PARTITION
+    from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
 
     created, exchanged, rows, indexes = set[int](), set[int](), set[int](), set[int]()
     for job in ddl_jobs(backup_dir):

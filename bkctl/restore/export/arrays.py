@@ -16,9 +16,9 @@ import pyarrow.compute as pc
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import BkctlError
 from bkctl.restore.export.columns import RowBatch
-from bkctl.tidb import values as kinds
-from bkctl.tidb.model import UNSIGNED, Column
-from bkctl.tidb.table_rows import ColumnCells
+from bkctl.tidb.schema.table_info import UNSIGNED, Column
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import ColumnCells
 
 _BINARY = "binary"
 _MOST_INT64_DIGITS, _MOST_128_DIGITS = 18, 38

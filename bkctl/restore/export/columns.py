@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from bkctl.tidb.model import Column
-from bkctl.tidb.table_rows import ColumnCells
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 class RowBatch(Protocol):
-    """Some rows, of which each column can be asked for; see `bkctl.tidb.table_rows.TableRows`."""
+    """Some rows, of which each column can be asked for; see `bkctl.tidb.values.table_decoder.TableRows`."""
 
     def __len__(self) -> int: ...
 

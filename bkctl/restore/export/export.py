@@ -37,9 +37,9 @@ from bkctl.restore.export.source import Contents
 from bkctl.restore.export.tables import ExportedTable, ExportedTables
 from bkctl.restore.export.task import ExportTask
 from bkctl.storage.base import side_by_side
-from bkctl.tidb.keys import META, META_END, table_of
-from bkctl.tidb.stored_default import describe_read_time, with_read_time
-from bkctl.tidb.values import MOMENTS, WHOLE
+from bkctl.tidb.tablecodec import META, META_END, table_of
+from bkctl.tidb.values.decode_column import MOMENTS, WHOLE
+from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
 
 _NUMBER = re.compile(r"\.(\d{9})(?:\d{4,})?\.\w+(?:\.\w+)?$")
 _DAMAGED_FILE = f"{DAMAGED}.txt"

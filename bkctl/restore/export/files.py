@@ -19,7 +19,7 @@ from bkctl.restore.export.arrays import arrays_of, type_of
 from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.text_files import TextRows
 from bkctl.sst.write.writer import FinishedSst
-from bkctl.tidb.model import Column
+from bkctl.tidb.schema.table_info import Column
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers import CipherContext

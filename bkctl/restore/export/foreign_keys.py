@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from bkctl.tidb.create_table import constraint_of, quoted
-from bkctl.tidb.model import UNSIGNED, ForeignKey, Name, Table
-from bkctl.tidb.renames import TableName
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import constraint_of, quoted
+from bkctl.tidb.schema.table_info import UNSIGNED, ForeignKey, Name, Table
 
 
 def with_loadable_foreign_keys(

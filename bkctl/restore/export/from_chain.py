@@ -36,7 +36,7 @@ from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.ident import has_plain_keys
 from bkctl.store.manifest import LiveFile
-from bkctl.tidb.keys import META, TablePart, table_of
+from bkctl.tidb.tablecodec import META, TablePart, table_of
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -40,8 +40,8 @@ from bkctl.store.database import Database
 from bkctl.store.ident import API_V2
 from bkctl.store.open_view import open_database
 from bkctl.store.tables import Tables
-from bkctl.tidb.keys import table_of
-from bkctl.tidb.schemas import SchemaReader
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"

@@ -11,10 +11,10 @@ from bkctl.restore.export.arrays import is_bytes
 from bkctl.restore.export.sql_literals import holds_unchecked_bytes
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.restore.export.text_files import CsvRows
-from bkctl.tidb import values as kinds
-from bkctl.tidb.create_table import quoted, text_of
-from bkctl.tidb.model import AUTO_INCREMENT, Column
-from bkctl.tidb.table_rows import data_columns
+from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import data_columns
 
 _UTF8_KINDS = kinds.TEXTS | {kinds.ENUM, kinds.SET, kinds.JSON, kinds.VECTOR}
 

@@ -19,9 +19,9 @@ from bkctl.restore.export.sql_literals import holds_unchecked_bytes
 from bkctl.restore.export.tables import ExportedTable
 from bkctl.restore.export.text_files import session_settings
 from bkctl.restore.export.time_zone import is_fixed_offset, sql_time_zone
-from bkctl.tidb import values as kinds
-from bkctl.tidb.create_table import quoted
-from bkctl.tidb.table_rows import data_columns
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.table_decoder import data_columns
 
 _CSV_INPUT = "/dev/fd/3"
 _BEGINNING = r"""#!/usr/bin/env bash

@@ -17,9 +17,9 @@ from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.raw import Tails
 from bkctl.mvcc.raw_keys import raw_keys_of
 from bkctl.store.ident import API_V1TTL, API_V2
-from bkctl.tidb.model import NOT_NULL, PUBLIC, UNSIGNED, Column, FieldType, Name, Table
-from bkctl.tidb.table_rows import ColumnCells
-from bkctl.tidb.values import LONGLONG, TIMESTAMP
+from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, Column, FieldType, Name, Table
+from bkctl.tidb.values.decode_column import LONGLONG, TIMESTAMP
+from bkctl.tidb.values.table_decoder import ColumnCells
 
 DATABASE, TABLE = "tikv", "pairs"
 
@@ -119,7 +119,7 @@ def raw_pairs(
 
 
 def _packed(micros: I64) -> I64:
-    """Points in time as TiDB stores them (`bkctl.tidb.values`); micros are since 1970."""
+    """Points in time as TiDB stores them (`bkctl.tidb.values.decode_column`); micros are since 1970."""
     moment = _EPOCH + micros.astype("timedelta64[us]")
     months = moment.astype("datetime64[M]").astype(np.int64)
     day = (moment.astype("datetime64[D]") - moment.astype("datetime64[M]")).astype(np.int64) + 1

@@ -12,9 +12,9 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.restore.export.tables import ExportedTable
-from bkctl.tidb.create_table import quoted, text_of
-from bkctl.tidb.keys import hash_range
-from bkctl.tidb.model import Name
+from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.table_info import Name
+from bkctl.tidb.tablecodec import hash_range
 
 POLICIES = hash_range(b"Policies")
 """The raw user keys that have them."""

@@ -6,9 +6,9 @@ TiDB reads the changed statement as it reads the original one.
 from __future__ import annotations
 
 from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb, for_tidb_and_mysql
-from bkctl.tidb.create_table import quoted, type_of
-from bkctl.tidb.model import Table
-from bkctl.tidb.values import VECTOR
+from bkctl.tidb.schema.ddl import quoted, type_of
+from bkctl.tidb.schema.table_info import Table
+from bkctl.tidb.values.decode_column import VECTOR
 
 
 def portable_statement(table: Table, statement: str) -> str:

@@ -31,9 +31,9 @@ from bkctl.restore.export.tables import ExportedTable
 from bkctl.restore.export.text_files import CsvRows, SqlRows
 from bkctl.restore.export.time_zone import zone_of
 from bkctl.sst.write.writer import FinishedSst
-from bkctl.tidb.keys import META, RECORD_SIZE, TablePart
-from bkctl.tidb.rows import DamagedRowError
-from bkctl.tidb.table_rows import TableRows, data_columns
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
+from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange

@@ -13,10 +13,10 @@ from bkctl.restore.export.placement import create_policies, policies_of
 from bkctl.restore.export.portability import portable_statement
 from bkctl.restore.export.sequences import sequence_statements
 from bkctl.restore.export.tables import ExportedTable
-from bkctl.tidb.counters import MAX_SIGNED
-from bkctl.tidb.create_table import constraint_of, create_database, create_statement, quoted
-from bkctl.tidb.model import Name, Table
-from bkctl.tidb.schemas import DatabaseInfo
+from bkctl.tidb.schema.counters import MAX_SIGNED
+from bkctl.tidb.schema.ddl import constraint_of, create_database, create_statement, quoted
+from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.tidb.schema.table_info import Name, Table
 
 _HEAD = (
     "/*!40101 SET NAMES utf8mb4*/;\n"

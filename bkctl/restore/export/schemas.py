@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from bkctl.repository.archive.table_keys import databases_named_in
 from bkctl.repository.reading import ChainReader
-from bkctl.tidb.schemas import DatabaseInfo, Document, SchemaReader, TableInfo
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, Document, SchemaReader, TableInfo
 
 
 def _as_stored(table: TableInfo) -> Document:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb
-from bkctl.tidb.model import Table
-from bkctl.tidb.sequences import last_value
+from bkctl.tidb.schema.sequences import last_value
+from bkctl.tidb.schema.table_info import Table
 
 
 def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:

@@ -20,7 +20,7 @@ from bkctl.restore.export.tables import (
     pairs_as_table,
 )
 from bkctl.storage.base import Storage
-from bkctl.tidb.schemas import DatabaseInfo
+from bkctl.tidb.schema.meta_reader import DatabaseInfo
 
 Specify = Callable[[BackupTask], BackupTask]
 """Makes an export's task of a backup's."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from bkctl.restore.export.comments import for_tidb
-from bkctl.tidb.create_table import text_of
-from bkctl.tidb.json_values import TypedValue
-from bkctl.tidb.model import Column
-from bkctl.tidb.values import TEXTS
+from bkctl.tidb.schema.ddl import text_of
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values.decode_column import TEXTS
+from bkctl.tidb.values.json_text import TypedValue
 
 _SINGLE_BYTE = frozenset({"latin1", "ascii"})
 

@@ -16,15 +16,19 @@ from bkctl.restore.export import pairs
 from bkctl.restore.export.foreign_keys import with_loadable_foreign_keys
 from bkctl.restore.export.names import stem
 from bkctl.restore.export.schemas import Schemas
-from bkctl.tidb.check_names import with_unique_check_names
-from bkctl.tidb.create_table import default_statements, quoted
-from bkctl.tidb.keys import TablePart, table_prefix
-from bkctl.tidb.model import PUBLIC, Name, Table
-from bkctl.tidb.renames import TableName
-from bkctl.tidb.schemas import DatabaseInfo, TableInfo
-from bkctl.tidb.support import UnsupportedTableError, describe_omissions, read_supported_model
+from bkctl.tidb.rewrite.check_names import with_unique_check_names
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.ddl import default_statements, quoted
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
+from bkctl.tidb.schema.table_info import PUBLIC, Name, Table
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.table_rows import data_columns
+from bkctl.tidb.tablecodec import TablePart, table_prefix
+from bkctl.tidb.values.supported_features import (
+    UnsupportedTableError,
+    describe_omissions,
+    read_supported_model,
+)
+from bkctl.tidb.values.table_decoder import data_columns
 
 _OF_NO_TABLE = KeySet.of(
     [

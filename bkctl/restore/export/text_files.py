@@ -24,12 +24,12 @@ from bkctl.restore.export.arrays import binary_array, is_bytes
 from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.comments import for_tidb
 from bkctl.restore.export.sql_literals import holds_unchecked_bytes, json_wrapper
-from bkctl.tidb import values as kinds
-from bkctl.tidb.cells import DamagedRowError
-from bkctl.tidb.create_table import quoted
-from bkctl.tidb.json_values import json_for_loading
-from bkctl.tidb.model import Column
-from bkctl.tidb.table_rows import ColumnCells
+from bkctl.tidb.row.cells import DamagedRowError
+from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.table_info import Column
+from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.json_text import json_for_loading
+from bkctl.tidb.values.table_decoder import ColumnCells
 
 _STATEMENT_BYTES = 1 << 20
 """What a server takes at once, however it is set."""

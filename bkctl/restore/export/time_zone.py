@@ -12,7 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.tidb.values import Moments
+from bkctl.tidb.values.decode_column import Moments
 
 _OFFSET = re.compile(r"([+-])(\d{1,2}):(\d{2})", re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)

@@ -1,0 +1,116 @@
+"""Where the keys of a table go in another one that was created like it, and what changes in them.
+
+Ids are found by names: of columns, indexes and partitions; the columns behind expressions of
+indexes by their places in those.
+
+A global index of version 1 has the partition ID in its keys as well as in its values:
+
+    t | table id | _i | index id | values | 7E partition id | handle
+
+New partition IDs can sort in another order than the old ones, and the target can use another
+version than the source. Such an index is not moved; TiDB rebuilds it from the restored rows. So is
+a global index of a table whose partitions were being changed: it can refer to other partitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from msgspec import Struct
+
+from bkctl.tidb.rewrite.compare_created import same_index
+from bkctl.tidb.rewrite.rewrite_rows import EntryIds, Fills, RowIds, without_checksum
+from bkctl.tidb.schema.table_info import Column, Index, Table
+from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.values.encode_default import stored_default
+
+
+class MovedPart(Struct, frozen=True):
+    """The rows of a table or partition, or one of its indexes: `renumber` is for its values."""
+
+    old: TablePart
+    new: TablePart
+    renumber: Callable[[bytes], bytes]
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether each pair is a row."""
+        return self.old.index_id is None
+
+    def moved(self, raw_key: bytes) -> bytes:
+        """A key of the old table as the new one has it."""
+        return self.new.prefix + raw_key[len(self.old.prefix) :]
+
+
+def moved_parts(old: Table, new: Table) -> list[MovedPart]:
+    """All parts with keys, in the order of their new keys.
+
+    Raises UsageError for a default of older rows that cannot be written.
+    """
+    ids = _column_ids(old, new)
+    partitions = {
+        each.id: other.id for each, other in zip(old.partitions, new.partitions, strict=True)
+    }
+    rows = _row_ids(old, new, ids)
+    entries = EntryIds(ids, partitions)
+    parts = []
+    for old_id, new_id in (partitions or {old.id: new.id}).items():
+        parts.append(MovedPart(TablePart(old_id), TablePart(new_id), rows))
+    for index, other in _stored_indexes(old, new):
+        of = partitions if partitions and not index.is_global else {old.id: new.id}
+        for old_id, new_id in of.items():
+            moved = TablePart(old_id, index.id), TablePart(new_id, other.id)
+            parts.append(MovedPart(*moved, entries.renumber))
+    return sorted(parts, key=lambda part: part.new.prefix)
+
+
+def indexes_to_rebuild(old: Table, new: Table) -> list[Index]:
+    """Return the indexes of `old` that `moved_parts` leaves out and TiDB has to build."""
+    return [index for index in old.indexes if _needs_rebuild(old, index, same_index(index, new))]
+
+
+def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
+    if other is None or not index.is_global:
+        return False
+    is_changing = old.partition is not None and old.partition.is_changing
+    return is_changing or bool(index.global_index_version or other.global_index_version)
+
+
+def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
+    """Yield the indexes whose keys are moved, each with its counterpart in `new`."""
+    for index in old.indexes:
+        other = same_index(index, new)
+        is_handle = index.is_primary and old.is_clustered
+        if other is not None and not is_handle and not _needs_rebuild(old, index, other):
+            yield index, other
+
+
+def _column_ids(old: Table, new: Table) -> dict[int, int]:
+    by_name = {each.name.folded: each.id for each in new.columns if not each.hidden}
+    ids = {each.id: by_name[each.name.folded] for each in old.columns if not each.hidden}
+    for index in old.indexes:
+        if (other := same_index(index, new)) is None:
+            continue
+        for each, its in zip(index.columns, other.columns, strict=True):
+            ids[(old.cols or [])[each.offset].id] = (new.cols or [])[its.offset].id
+    return ids
+
+
+def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], bytes]:
+    """What gives rows their new ids; most tables' rows stay as they are."""
+    made = {each.id: each for each in new.columns}
+    fills: Fills = {
+        ids[column.id]: stored_default(column)
+        for column in old.columns
+        if not (column.is_virtual or column.hidden) and _needs_fill(column, made[ids[column.id]])
+    }
+    was_changed = len(ids) != max(old.max_col_id, len(old.cols or ()))
+    if fills or was_changed or any(old_id != new_id for old_id, new_id in ids.items()):
+        return RowIds(ids, fills).renumber
+    return without_checksum
+
+
+def _needs_fill(column: Column, made: Column) -> bool:
+    """Whether a row without the column would have another value in the new table."""
+    defaults = (column.origin_default, column.origin_default_bit)
+    return defaults != (None, None) or (made.origin_default, made.origin_default_bit) != (None,) * 2

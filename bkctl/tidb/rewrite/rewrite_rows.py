@@ -1,0 +1,187 @@
+"""Rows and entries of indexes with the ids of another table's columns in them.
+
+    row, format 2   80 | flags | columns with values (2, LE) | those of NULL (2, LE)
+                    ids of both, each ascending | where each value ends | the values | checksum
+                    flags: 1 ids and ends take 4 bytes, not 1 and 2; 2 there is a checksum
+    row, format 1   column id, value; each with a flag before it
+    entry           up to 9 bytes: a handle at most; else
+                    tail's size (1) | [7D version] | [7F size (2) handle] | [7E partition's id (8)]
+                    | [a row of format 2: texts that cannot be told from the key] | tail
+
+Rows with the same columns begin with the same bytes: how those change is found out once for each.
+Checksums are left out, as TiDB may do: they are of the old bytes. Source: TiDB's rowcodec, codec,
+types and tablecodec packages.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+
+from msgspec import Struct
+
+from bkctl.codec.varint import decode_zigzag, encode_zigzag
+from bkctl.errors import CorruptionError
+from bkctl.tidb.row.datums import read_datum
+from bkctl.tidb.tablecodec import TABLE, table_of, table_prefix
+from bkctl.tidb.values.encode_value import StoredValue
+
+_FORMAT_2, _LARGE, _CHECKSUM = 0x80, 1, 2
+_HEAD = 6
+_MOST_SMALL, _MOST_SMALL_ID = 0xFFFF, 0xFF
+_KNOWN_HEADS = 4096
+_VERSION, _HANDLE, _PARTITION = 0x7D, 0x7F, 0x7E
+_PLAIN_ENTRY = 9
+_NULL_ROW = b"\0"
+_ID_FLAG = b"\x08"
+
+Fills = Mapping[int, "StoredValue | None"]
+"""By their new ids, the columns that must be in every row, and what they are where they are not."""
+
+
+class _Head(Struct, frozen=True):
+    """How rows change that begin alike: `order` has places of old values, or values themselves."""
+
+    old_count: int
+    order: tuple[int | bytes, ...]
+    valued: tuple[int, ...]
+    nulls: tuple[int, ...]
+
+    @property
+    def ids(self) -> tuple[int, ...]:
+        """Of all columns, as they are stored."""
+        return self.valued + self.nulls
+
+
+class RowIds:
+    """Gives rows the new ids of their columns, by their old ones.
+
+    What a row has of other columns is left out: they were dropped, or are not complete.
+    """
+
+    def __init__(self, ids: Mapping[int, int], fills: Fills) -> None:
+        self._ids, self._fills = ids, fills
+        self._head = lru_cache(_KNOWN_HEADS)(self._read_head)
+
+    def renumber(self, row: bytes) -> bytes:
+        """The row with new ids; CorruptionError for what is no row."""
+        try:
+            if row[:1] == bytes([_FORMAT_2]):
+                return self._format_2(row)
+            return self._format_1(row)
+        except (struct.error, IndexError):
+            raise CorruptionError("a row is cut short") from None
+
+    def _format_2(self, row: bytes) -> bytes:
+        is_large = row[1] & _LARGE
+        valued, nulls = struct.unpack_from("<HH", row, 2)
+        ends_at = _HEAD + (valued + nulls) * (4 if is_large else 1)
+        head = self._head(row[1:ends_at])
+        ends = struct.unpack_from(f"<{valued}{'I' if is_large else 'H'}", row, ends_at)
+        at = ends_at + valued * (4 if is_large else 2)
+        if valued and at + ends[-1] > len(row):
+            raise CorruptionError("a row is cut short")
+        values, begin = [], at
+        for end in ends:
+            values.append(row[begin : at + end])
+            begin = at + end
+        return _row(head, [values[each] if isinstance(each, int) else each for each in head.order])
+
+    def _read_head(self, begun: bytes) -> _Head:
+        """`begun` are the bytes behind the first one, up to the ids' end."""
+        valued, nulls = struct.unpack_from("<HH", begun, 1)
+        kind = "I" if begun[0] & _LARGE else "B"
+        ids = struct.unpack_from(f"<{valued + nulls}{kind}", begun, _HEAD - 1)
+        there: dict[int, int | bytes | None] = {}
+        for place, old_id in enumerate(ids):
+            if (new_id := self._ids.get(old_id)) is not None:
+                there[new_id] = place if place < valued else None
+        for new_id, fill in self._fills.items():
+            there.setdefault(new_id, None if fill is None else fill.format_2)
+        found = sorted(there)
+        with_values = tuple(each for each in found if there[each] is not None)
+        order = tuple(value for each in with_values if (value := there[each]) is not None)
+        return _Head(valued, order, with_values, tuple(e for e in found if there[e] is None))
+
+    def _format_1(self, row: bytes) -> bytes:
+        out, at, seen = bytearray(), 0, set()
+        while at < len(row) and row != _NULL_ROW:
+            if row[at : at + 1] != _ID_FLAG:
+                raise CorruptionError("a row has a column without an id")
+            old_id, at = decode_zigzag(row, at + 1)
+            end = read_datum(row, at)[1]
+            if (new_id := self._ids.get(old_id)) is not None:
+                out += _ID_FLAG + encode_zigzag(new_id) + row[at:end]
+                seen.add(new_id)
+            at = end
+        for new_id, value in self._fills.items():
+            if new_id not in seen:
+                stored = _NULL_ROW if value is None else value.format_1
+                out += _ID_FLAG + encode_zigzag(new_id) + stored
+        return bytes(out) or _NULL_ROW
+
+
+class EntryIds:
+    """Gives entries of indexes new ids: of columns, and of the partitions that rows are in."""
+
+    def __init__(self, ids: Mapping[int, int], partitions: Mapping[int, int]) -> None:
+        self._texts = RowIds(ids, {})
+        self._partitions = partitions
+
+    def renumber(self, entry: bytes) -> bytes:
+        """The entry with new ids; CorruptionError for what is none."""
+        if len(entry) <= _PLAIN_ENTRY:
+            return entry
+        tail, at = entry[0], 1
+        if tail <= 1 and entry[1] == _VERSION:
+            at = 3
+        end = len(entry) - tail
+        if at < end and entry[at] == _HANDLE:
+            at += 3 + int.from_bytes(entry[at + 1 : at + 3], "big")
+        begun = entry[:at]
+        if at < end and entry[at] == _PARTITION:
+            begun += entry[at : at + 1] + self._partition(entry[at + 1 : at + 9])
+            at += 9
+        if at < end and entry[at] == _FORMAT_2:
+            return begun + self._texts.renumber(entry[at:end]) + entry[end:]
+        if at > end:
+            raise CorruptionError("an entry of an index is cut short")
+        return begun + entry[at:]
+
+    def _partition(self, encoded: bytes) -> bytes:
+        new_id = self._partitions.get(table_of(TABLE + encoded) or 0)
+        if new_id is None:
+            raise CorruptionError("an entry of an index is of a partition that is not there")
+        return table_prefix(new_id)[len(TABLE) :]
+
+
+def without_checksum(row: bytes) -> bytes:
+    """A row whose ids stay as they are."""
+    if row[:1] != bytes([_FORMAT_2]) or not row[1] & _CHECKSUM:
+        return row
+    is_large = row[1] & _LARGE
+    valued, nulls = struct.unpack_from("<HH", row, 2)
+    at = _HEAD + (valued + nulls) * (4 if is_large else 1) + valued * (4 if is_large else 2)
+    size = 4 if is_large else 2
+    end = at + (int.from_bytes(row[at - size : at], "little") if valued else 0)
+    return row[:1] + bytes([row[1] & ~_CHECKSUM]) + row[2:end]
+
+
+def _row(head: _Head, values: Iterable[bytes]) -> bytes:
+    data, ends = bytearray(), []
+    for value in values:
+        data += value
+        ends.append(len(data))
+    is_large = len(data) > _MOST_SMALL or max(head.ids, default=0) > _MOST_SMALL_ID
+    ids, offsets = ("I", "I") if is_large else ("B", "H")
+    begun = struct.pack(
+        f"<BBHH{len(head.ids)}{ids}{len(ends)}{offsets}",
+        _FORMAT_2,
+        int(is_large),
+        len(head.valued),
+        len(head.nulls),
+        *head.ids,
+        *ends,
+    )
+    return begun + data

@@ -1,0 +1,1 @@
+"""TiDB's row formats and datum encodings."""

@@ -1,0 +1,30 @@
+"""Whether a cluster has the new collations, as its table mysql.tidb says."""
+
+from __future__ import annotations
+
+from bkctl.tidb.row.decode import text_in_handle, text_in_row
+from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.tidb.tablecodec import TablePart
+
+_SETTING = b"new_collation_enabled"
+
+
+def new_collations(schemas: SchemaReader) -> bool | None:
+    """The setting; None where the table is not there."""
+    for database in schemas.databases:
+        if database.name.lower() == "mysql":
+            for table in schemas.tables(database):
+                if table.name.lower() == "tidb":
+                    return read_new_collations(schemas, table)
+    return None
+
+
+def read_new_collations(schemas: SchemaReader, table: TableInfo) -> bool:
+    """The setting in the table mysql.tidb; clusters that have none are older than it."""
+    name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
+    part = TablePart(table.id)
+    for raw_key, row in schemas.records(part.prefix, part.end):
+        found = text_in_row(row, name) or text_in_handle(raw_key[len(part.prefix) :])
+        if found == _SETTING:
+            return (text_in_row(row, value) or b"").lower() == b"true"
+    return False

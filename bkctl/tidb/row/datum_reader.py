@@ -1,0 +1,154 @@
+"""Values that tell their own kind, see `datums`, of many rows at a time.
+
+What rows of format 2 have in other bytes is made anew, behind all rows in a longer buffer.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import numpy as np
+
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, gather
+from bkctl.errors import CorruptionError
+from bkctl.tidb.row.cells import SLACK, DamagedRowError
+from bkctl.tidb.row.datums import decimal_size, read_datum
+
+NULL, SIGNED = 0, 8
+"""Flags that rows of format 1 have elsewhere, too."""
+
+_SORTED_TEXT, _TEXT, _SORTED_SIGNED, _SORTED_UNSIGNED, _REAL, _DECIMAL, _TIME = range(1, 8)
+_UNSIGNED = 9
+_SIZE, _GROUP, _LEAST_MARK, _WHOLE_MARK = 8, 9, 0xF7, 0xFF
+_MOST_BYTES, _PART = 10, 0x7F
+_SIZES = np.array([decimal_size(digits, 0) for digits in range(256)])
+
+Found = tuple[I64, I64, I64]
+"""Where values begin in `data`, how long they are (-1: NULL), and where they end in the rows."""
+
+
+class DatumReader:
+    """Reads values of some rows: those in `places`, each from where `at` says."""
+
+    def __init__(self, rows: ByteStrings) -> None:
+        self._rows, self.ends = rows, rows.starts + rows.lengths
+        self._data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
+        self._made, self._size = [self._data], len(self._data)
+
+    @cached_property
+    def data(self) -> U8:
+        """The buffer that all values are in, once they are read."""
+        return np.concatenate((*self._made, np.zeros(SLACK, np.uint8)))
+
+    def read(self, places: I64, at: I64) -> Found:
+        """Values of whatever kinds."""
+        self.check(places, at + 1)
+        flags = self._data[at]
+        if (flags == flags[0]).all():
+            starts, sizes, ends = self._of_kind(int(flags[0]), places, at + 1)
+        else:
+            starts, sizes, ends = np.empty_like(at), np.empty_like(at), np.empty_like(at)
+            for flag in np.unique(flags).tolist():
+                own = np.flatnonzero(flags == flag)
+                found = self._of_kind(flag, places[own], at[own] + 1)
+                starts[own], sizes[own], ends[own] = found
+        self.check(places, ends)
+        return starts, sizes, ends
+
+    def varints(self, places: I64, at: I64) -> tuple[U64, I64]:
+        """Numbers that take as many bytes as they need, and where they end."""
+        self.check(places, at + 1)
+        first = self._data[at]
+        if (first <= _PART).all():
+            return first.astype(np.uint64), at + 1
+        read = gather(self._data, at, _MOST_BYTES)
+        is_last = read <= _PART
+        if (is_endless := ~is_last.any(axis=1)).any():
+            row = int(places[is_endless.argmax()])
+            raise DamagedRowError(row, "a varint is longer than 64 bits")
+        sizes = is_last.argmax(axis=1) + 1
+        numbers = np.zeros(len(at), np.uint64)
+        for place in range(int(sizes.max())):
+            part = (read[:, place] & _PART).astype(np.uint64) << np.uint64(7 * place)
+            numbers |= np.where(place < sizes, part, 0)
+        self.check(places, at + sizes)
+        return numbers, at + sizes
+
+    def check(self, places: I64, ends: I64) -> None:
+        """Raise DamagedRowError for a row that ends before."""
+        if (is_over := ends > self.ends[places]).any():
+            raise DamagedRowError(int(places[is_over.argmax()]), "it is cut short")
+
+    def _of_kind(self, flag: int, places: I64, at: I64) -> Found:
+        """Values of one kind, by where they begin behind their flags."""
+        if flag == NULL:
+            return at, np.full_like(at, -1), at
+        if flag == _TEXT:
+            numbers, begins = self.varints(places, at)
+            sizes = np.minimum(numbers >> 1, len(self._data)).astype(np.int64)
+            return begins, sizes, begins + sizes
+        if flag == _SORTED_TEXT:
+            return self._sorted_texts(places, at)
+        if flag in (SIGNED, _UNSIGNED):
+            numbers, ends = self.varints(places, at)
+            numbers = from_zigzag(numbers).view(np.uint64) if flag == SIGNED else numbers
+            return (*self._add(numbers.astype("<u8").view(np.uint8), np.full_like(at, _SIZE)), ends)
+        self.check(places, at + 2)
+        if flag == _DECIMAL:
+            scale = self._data[at + 1].astype(np.int64)
+            sizes = 2 + _SIZES[self._data[at] - scale] + _SIZES[scale]
+            return at, sizes, at + sizes
+        if flag == _REAL:
+            return at, np.full_like(at, _SIZE), at + _SIZE
+        if flag in (_SORTED_SIGNED, _SORTED_UNSIGNED, _TIME):
+            self.check(places, at + _SIZE)
+            stored = gather(self._data, at, _SIZE)[:, ::-1].copy()
+            stored[:, -1] ^= 0 if flag == _SORTED_UNSIGNED else 0x80
+            return (*self._add(stored.ravel(), np.full_like(at, _SIZE)), at + _SIZE)
+        return self._one_by_one(places, at)
+
+    def _sorted_texts(self, places: I64, at: I64) -> Found:
+        """Texts in groups of eight bytes, with a mark behind each."""
+        groups, rows = np.zeros_like(at), np.arange(len(at))
+        while len(rows):
+            groups[rows] += 1
+            ends = at[rows] + groups[rows] * _GROUP
+            self.check(places[rows], ends)
+            marks = self._data[ends - 1]
+            if (is_wrong := marks < _LEAST_MARK).any():
+                raise DamagedRowError(int(places[rows[is_wrong.argmax()]]), "a text has no end")
+            rows = rows[marks == _WHOLE_MARK]
+        firsts = np.cumsum(groups) - groups
+        made = np.empty((int(groups.sum()), _SIZE), np.uint8)
+        for group in range(int(groups.max())):
+            rows = np.flatnonzero(groups > group)
+            made[firsts[rows] + group] = gather(self._data, at[rows] + group * _GROUP, _SIZE)
+        ends = at + groups * _GROUP
+        starts, _ = self._add(made.ravel(), groups * _SIZE)
+        return starts, groups * _SIZE + self._data[ends - 1] - _WHOLE_MARK, ends
+
+    def _one_by_one(self, places: I64, at: I64) -> Found:
+        """Values that tell how long they are in ways of their own."""
+        values, ends = [], []
+        for place, begin in zip(places.tolist(), (at - 1).tolist(), strict=True):
+            start = int(self._rows.starts[place])
+            try:
+                value, end = read_datum(self._rows[place], begin - start)
+            except CorruptionError as e:
+                raise DamagedRowError(place, str(e)) from None
+            values.append(value or b"")
+            ends.append(start + end)
+        sizes = np.array([len(value) for value in values])
+        return (*self._add(np.frombuffer(b"".join(values), np.uint8), sizes), np.array(ends))
+
+    def _add(self, made: U8, sizes: I64) -> tuple[I64, I64]:
+        """Put values behind all others: where each begins, and how long it is."""
+        starts = self._size + np.cumsum(sizes) - sizes
+        self._made.append(made)
+        self._size += len(made)
+        return starts, sizes
+
+
+def from_zigzag(numbers: U64) -> I64:
+    """Numbers with a sign, which is in their lowest bit."""
+    return (numbers >> 1).view(np.int64) ^ -(numbers & 1).view(np.int64)

@@ -1,0 +1,108 @@
+"""Rows of tables as columns of cells: where each column's value lies, for all rows at once.
+
+    format 2   80 | flags | numbers of columns | ids | where values end | values; see `new_rows`
+    format 1   id, value, id, value, …; see `old_rows`
+
+Source: TiDB's rowcodec and tablecodec packages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+
+from bkctl.codec.strings import I64, ByteStrings, distinct, gather
+from bkctl.tidb.row.cells import SLACK, Cells, DamagedRowError
+from bkctl.tidb.row.datums import read_datum
+from bkctl.tidb.row.format_v1 import OldRows
+from bkctl.tidb.row.format_v2 import NewRows
+
+__all__ = ["Cells", "DamagedRowError", "StoredRows", "text_in_handle", "text_in_row"]
+
+_FORMAT_2, _LARGE = 0x80, 1
+_HEAD = 6
+_TEXT = b"\x01"
+
+
+class StoredRows:
+    """Some rows, as they are stored; what is damaged of them raises DamagedRowError."""
+
+    def __init__(self, rows: ByteStrings) -> None:
+        self._count, self._data = len(rows), rows.data
+        self._groups = list(self._grouped(rows)) if len(rows) else []
+
+    def __len__(self) -> int:
+        return self._count
+
+    def cells(self, column_id: int) -> Cells:
+        """The column of that id."""
+        if len(self._groups) == 1:
+            return self._groups[0][1].cells(column_id)
+        starts, lengths = np.zeros(self._count, np.int64), np.zeros(self._count, np.int64)
+        is_null, is_missing = np.zeros(self._count, np.bool_), np.zeros(self._count, np.bool_)
+        for places, rows in self._groups:
+            with _placed(places):
+                found = rows.cells(column_id)
+            starts[places], lengths[places] = found.values.starts, found.values.lengths
+            is_null[places], is_missing[places] = found.is_null, found.is_missing
+        return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
+
+    def _grouped(self, rows: ByteStrings) -> Iterator[tuple[I64, NewRows | OldRows]]:
+        """Those of each format, by their places."""
+        if not rows.lengths.all():
+            raise _cut_short(int(rows.lengths.argmin()))
+        is_new = rows.data[rows.starts] == _FORMAT_2
+        if not is_new.all():
+            places = np.flatnonzero(~is_new)
+            with _placed(places):
+                old = OldRows(rows.take(places))
+            self._data = old.data
+            yield places, old
+        elif int((rows.starts + rows.lengths).max()) + SLACK > len(rows.data):
+            self._data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
+        if is_new.any():
+            rows = ByteStrings(self._data, rows.starts, rows.lengths, rows.width)
+            yield from _alike(rows, np.flatnonzero(is_new))
+
+
+def _alike(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
+    """Those of format 2 with ids of one size, and about as many of them."""
+    some = rows.take(places)
+    if (is_short := some.lengths < _HEAD).any():
+        raise _cut_short(int(places[is_short.argmax()]))
+    heads = gather(some.data, some.starts, _HEAD)
+    counts = heads[:, 2:].copy().view("<u2").astype(np.int64)
+    kinds = np.frexp(counts.sum(axis=1))[1] * 2 + (heads[:, 1] & _LARGE)
+    for kind in distinct(kinds)[0].tolist():
+        own = np.flatnonzero(kinds == kind)
+        with _placed(places[own]):
+            yield places[own], NewRows(some.take(own), counts[own], is_large=bool(kind & _LARGE))
+
+
+@contextmanager
+def _placed(places: I64) -> Iterator[None]:
+    """What is damaged among some rows, told by its place among all."""
+    try:
+        yield
+    except DamagedRowError as e:
+        raise DamagedRowError(int(places[e.row]), str(e)) from None
+
+
+def text_in_row(row: bytes, column_id: int) -> bytes | None:
+    """The bytes of a column of text; None where it is NULL, or not in the row.
+
+    Raises CorruptionError for what is no row.
+    """
+    cells = StoredRows(ByteStrings.of([row])).cells(column_id)
+    return None if cells.is_null[0] or cells.is_missing[0] else cells.values[0]
+
+
+def text_in_handle(handle: bytes) -> bytes | None:
+    """The first value of a clustered key that begins with a text; None if it begins otherwise."""
+    return read_datum(handle, 0)[0] if handle.startswith(_TEXT) else None
+
+
+def _cut_short(place: int) -> DamagedRowError:
+    return DamagedRowError(place, "it is cut short")

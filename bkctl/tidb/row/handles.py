@@ -1,0 +1,62 @@
+"""What the keys of rows tell of them: the columns of a clustered primary key, or hidden row ids.
+
+    t | table id (8) | _r | handle
+
+A handle is a whole number (8 bytes that sort), or the values of a primary key as `datums` has them.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import numpy as np
+
+from bkctl.codec.strings import ByteStrings
+from bkctl.tidb.row.cells import DamagedRowError
+from bkctl.tidb.row.datum_reader import DatumReader
+from bkctl.tidb.schema.table_info import PRIMARY, Column, Table
+
+_SIZE = 8
+
+
+class Handles:
+    """The handles of some rows of a table."""
+
+    def __init__(self, table: Table, handles: ByteStrings) -> None:
+        self._table, self._handles = table, handles
+
+    def values(self, column: Column) -> ByteStrings | None:
+        """The column's values as rows would have them; None if handles have none of it.
+
+        Raises DamagedRowError for a handle that is not one of the table's.
+        """
+        if self._table.pk_is_handle and column.has(PRIMARY):
+            return self.numbers
+        if not self._table.is_common_handle:
+            return None
+        primary = [each.id for each in self._table.primary_columns]
+        return self._parts[primary.index(column.id)] if column.id in primary else None
+
+    @cached_property
+    def numbers(self) -> ByteStrings:
+        """Handles that are whole numbers."""
+        handles = self._handles
+        if (is_other := handles.lengths != _SIZE).any():
+            raise DamagedRowError(int(is_other.argmax()), "its key has no row id")
+        stored = np.ascontiguousarray(handles.rows()[:, ::-1])
+        stored[:, -1] ^= 0x80
+        starts = np.arange(len(handles)) * _SIZE
+        return ByteStrings(stored.ravel(), starts, handles.lengths, _SIZE, stride=_SIZE)
+
+    @cached_property
+    def _parts(self) -> list[ByteStrings]:
+        """The values of the primary key's columns."""
+        reader, places = DatumReader(self._handles), np.arange(len(self._handles))
+        at, found = self._handles.starts, []
+        try:
+            for _ in self._table.primary_columns:
+                starts, sizes, at = reader.read(places, at)
+                found.append((starts, np.maximum(sizes, 0)))
+        except DamagedRowError as e:
+            raise DamagedRowError(e.row, f"its key: {e}") from None
+        return [ByteStrings(reader.data, starts, sizes) for starts, sizes in found]

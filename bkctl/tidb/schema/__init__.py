@@ -1,0 +1,1 @@
+"""TiDB's meta keys, table definitions, ID counters and DDL jobs."""

@@ -1,0 +1,90 @@
+"""Decode finished DDL jobs, and determine which table IDs they created or retired.
+
+TiDB stores a job as JSON in `mysql.tidb_ddl_history`, and br copies the jobs of its time range into
+an incremental backup. The type numbers are those of TiDB's `model.ActionType`.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct, field
+
+from bkctl.errors import CorruptionError
+from bkctl.tidb.schema.table_info_header import TableHead
+
+DROP_SCHEMA, RECOVER_TABLE, EXCHANGE_PARTITION, RECOVER_SCHEMA = 2, 25, 42, 63
+_TRUNCATE_TABLE, _REORGANIZE_PARTITION = 11, 64
+# CREATE TABLE, VIEW and SEQUENCE, and the batch form that br uses.
+_CREATE = frozenset({3, 21, 34, 60})
+# DROP TABLE, VIEW and SEQUENCE.
+_DROP = frozenset({4, 24, 36})
+# PARTITION BY and REMOVE PARTITIONING copy all rows into a table with a new ID.
+_REPARTITION = frozenset({71, 72})
+# ADD INDEX, MODIFY COLUMN, ADD PRIMARY KEY, and several changes in one statement.
+_BACKFILL_INDEXES = frozenset({7, 12, 32, 61})
+# The states "done" and "synced"; other jobs were cancelled or rolled back.
+_SUCCEEDED = frozenset({4, 6})
+
+
+class _Outcome(Struct, frozen=True):
+    table: TableHead | None = field(default=None, name="TableInfo")
+    tables: list[TableHead] | None = field(default=None, name="MultipleTableInfos")
+
+
+class DdlJob(Struct, frozen=True):
+    """The fields of a DDL job that concern table IDs. `start_ts` is when it was submitted."""
+
+    type: int
+    state: int = 0
+    schema_id: int = 0
+    table_id: int = 0
+    start_ts: int = 0
+    outcome: _Outcome | None = field(default=None, name="binlog")
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the job took effect."""
+        return self.state in _SUCCEEDED
+
+    @property
+    def resulting_ids(self) -> set[int]:
+        """The IDs of the job's tables and of their partitions after the job."""
+        outcome = self.outcome or _Outcome()
+        tables = [table for table in (outcome.table, *(outcome.tables or ())) if table]
+        return {table.id for table in tables} | {
+            partition.id for table in tables for partition in table.partitions
+        }
+
+    @property
+    def creates_tables(self) -> bool:
+        """Whether all of `resulting_ids` are new."""
+        return self.type in _CREATE | _REPARTITION or self.type == _TRUNCATE_TABLE
+
+    @property
+    def retires_table(self) -> bool:
+        """Whether no table has the ID `table_id` after the job."""
+        return self.type in _DROP | _REPARTITION or self.type == _TRUNCATE_TABLE
+
+    @property
+    def backfills_rows(self) -> bool:
+        """Whether the job writes rows under new IDs before the table uses these IDs."""
+        return self.type in _REPARTITION or self.type == _REORGANIZE_PARTITION
+
+    @property
+    def backfills_indexes(self) -> bool:
+        """Whether the job may write the entries of an index before that index is public."""
+        return self.type in _BACKFILL_INDEXES
+
+
+def decode_jobs(data: bytes, source: str) -> list[DdlJob]:
+    """Decode one job or a JSON array of jobs. Raise CorruptionError, naming `source`."""
+    try:
+        decoded = _DECODER.decode(data)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
+        raise CorruptionError(f"{source}: invalid DDL job ({e})") from None
+    return [decoded] if isinstance(decoded, DdlJob) else decoded or []
+
+
+_DECODER: msgspec.json.Decoder[DdlJob | list[DdlJob] | None] = msgspec.json.Decoder(
+    DdlJob | list[DdlJob] | None
+)

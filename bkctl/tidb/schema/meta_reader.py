@@ -1,0 +1,270 @@
+"""Databases and tables as TiDB keeps them under `m`, and as br writes them into an archive.
+
+    hash DBs        DB:<id>          DBInfo, JSON
+    hash DB:<id>    Table:<id>       TableInfo, JSON: tables, views and sequences
+                    TID:<id>         the last row id, and mostly the last auto_increment value
+                    IID:<id>         the same, where auto_increment has a counter of its own
+                    TARID:<id>       the last auto_random value
+                    SID:<id>         the last value of a sequence
+                    SequenceCycle:<id>   how often a sequence has started over
+    hash Policies   Policy:<id>      00, PolicyInfo, JSON
+
+The JSON is passed on with every field it has; what br changes is changed in the same way. Source:
+TiDB's meta package, and BuildBackupSchemas in br/pkg/backup/client.go.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from functools import cached_property
+
+from msgspec import Struct, structs
+
+from bkctl.codec.json_text import loads
+from bkctl.errors import CorruptionError
+from bkctl.tidb.schema.counters import KINDS, with_counters
+from bkctl.tidb.schema.table_info_header import PUBLIC, Named, read_head, read_name
+from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, field_of, hash_range
+
+Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
+"""Gives the pairs of raw user keys in [start, end) as of one moment, in key order."""
+
+SYSTEM_DATABASES = frozenset({"mysql", "sys", "workload_schema"})
+"""What br renames when it backs them up, and restores in a way of its own."""
+
+_RENAMED = "__TiDB_BR_Temporary_"
+_DATABASES, _POLICIES = b"DBs", b"Policies"
+_TABLE = b"Table:"
+_MAX_VALUES = 1 << 21
+
+Document = dict[str, object]
+"""A DBInfo or TableInfo: everything that was stored, whatever the version of TiDB."""
+
+
+class DatabaseInfo(Struct, frozen=True):
+    """A database, and its DBInfo."""
+
+    id: int
+    name: str
+    document: Document
+
+    @property
+    def is_system(self) -> bool:
+        """Whether it is one of TiDB's own."""
+        return self.name.lower() in SYSTEM_DATABASES
+
+
+class TableInfo(Struct, frozen=True, dict=True):
+    """A table, view or sequence of a database, and its TableInfo as it is `stored`.
+
+    `partitions` are empty where it has none; `indexes` are those that are complete. `problem`
+    is set if the TableInfo cannot be read; then only the database and possibly the name are known.
+    """
+
+    database: DatabaseInfo
+    id: int
+    name: str
+    stored: bytes
+    partitions: tuple[Named, ...]
+    indexes: tuple[Named, ...]
+    problem: str = ""
+
+    @cached_property
+    def document(self) -> Document:
+        """All of it; CorruptionError for more than a table can have."""
+        return _parse(self.stored, self.name.encode())
+
+    def matches(self, wanted: TableFilter) -> bool:
+        """Return whether a filter selects the table, or might select it if its name is unknown."""
+        is_unnamed = bool(self.problem) and read_name(self.stored) is None
+        return is_unnamed or wanted.takes(self.database.name, self.name)
+
+    def column_id(self, name: str) -> int:
+        """The id of the column of that name, in small letters; CorruptionError without one."""
+        for column in _objects(self.document, "cols"):
+            if _name(column, "name", b"column").lower() == name:
+                return _id(column, b"column")
+        raise CorruptionError(f"table {self.full_name}: has no column {name}")
+
+    @property
+    def full_name(self) -> str:
+        """Its name behind that of its database: `db.table`."""
+        return f"{self.database.name}.{self.name}"
+
+    @property
+    def physical_ids(self) -> tuple[int, ...]:
+        """The ids that its keys can have: its own, and those of its partitions."""
+        return self.id, *(each.id for each in self.partitions)
+
+    @property
+    def physical_names(self) -> dict[int, str]:
+        """What is called by each of them: the table, or `db.table/partition`."""
+        parts = {each.id: f"{self.full_name}/{each.name}" for each in self.partitions}
+        return {self.id: self.full_name, **parts}
+
+
+class SchemaReader:
+    """Reads databases and tables; raises CorruptionError for what TiDB would not have written."""
+
+    def __init__(self, records: Records) -> None:
+        self.records = records
+        self.databases = tuple(
+            _database(_parse(value, field), field) for field, value in self._fields(_DATABASES)
+        )
+        self._counters: dict[int, dict[bytes, list[int]]] = {}
+        self._counted_databases: set[int] = set()
+
+    def policies(self) -> Iterator[bytes]:
+        """The placement policies, as br has them: PolicyInfo, JSON."""
+        for field, value in self._fields(_POLICIES):
+            if value[:1] != b"\0":
+                raise CorruptionError(f"schema {field!a}: is of a format that is unknown")
+            yield value[1:]
+
+    def tables(self, database: DatabaseInfo) -> Iterator[TableInfo]:
+        """The tables of a database, in the order in which they are stored."""
+        for raw_key, value in self.records(*_tables_of(database)):
+            yield _table(database, value, field_of(raw_key, _hash_of(database)))
+
+    def table(self, database: DatabaseInfo, table_id: int) -> TableInfo | None:
+        """The table of a database that has this id."""
+        field = _TABLE + b"%d" % table_id
+        for _, value in self._fields(_hash_of(database), field, field + b"\0"):
+            return _table(database, value, field)
+        return None
+
+    def all_tables(self, *, keep_unreadable: bool = False) -> Iterator[TableInfo]:
+        """Yield the tables of all databases, including TiDB's own, from a single scan.
+
+        With `keep_unreadable`, a table whose TableInfo cannot be read is yielded with its `problem`
+        set. Otherwise it raises CorruptionError.
+        """
+        ranges = sorted((*_tables_of(each), number) for number, each in enumerate(self.databases))
+        starts = [start for start, _, _ in ranges]
+        read = _table_or_problem if keep_unreadable else _table
+        for raw_key, value in self.records(SCHEMAS, SCHEMAS_END) if ranges else ():
+            _, end, number = ranges[bisect_right(starts, raw_key) - 1]
+            if starts[0] <= raw_key < end:
+                database = self.databases[number]
+                yield read(database, value, field_of(raw_key, _hash_of(database)))
+
+    def read_counters(self) -> None:
+        """Read the counters in all databases, because a renamed table can have them in several."""
+        for database in self.databases:
+            self._read_counters_in(database.id)
+
+    def as_br_has_it(self, table: TableInfo) -> Document:
+        """The TableInfo as br writes it: with the counters, and without what is unfinished."""
+        first_database = _integer(table.document, "old_schema_id")
+        if first_database:  # TiDB can keep counting there after that database was dropped.
+            self._read_counters_in(first_database)
+        document = with_counters(table.document, self._counters.get(table.id, {}))
+        if "cache_table_status" in document:
+            document["cache_table_status"] = 0
+        if indexes := _objects(document, "index_info"):
+            document["index_info"] = [each for each in indexes if each.get("state") == PUBLIC]
+        return document
+
+    def _read_counters_in(self, database_id: int) -> None:
+        if database_id in self._counted_databases:
+            return
+        for field, value in self._fields(b"DB:%d" % database_id, b"", _TABLE):
+            kind, _, table_id = field.partition(b":")
+            if kind in KINDS and table_id.isdigit():
+                of_table = self._counters.setdefault(int(table_id), {})
+                of_table.setdefault(kind, []).append(_number(value, field))
+        self._counted_databases.add(database_id)
+
+    def _fields(
+        self, key: bytes, first: bytes = b"", behind: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for raw_key, value in self.records(*hash_range(key, first, behind)):
+            yield field_of(raw_key, key), value
+
+
+def _hash_of(database: DatabaseInfo) -> bytes:
+    return b"DB:%d" % database.id
+
+
+def _tables_of(database: DatabaseInfo) -> tuple[bytes, bytes]:
+    """The raw user keys of the tables of a database."""
+    return hash_range(_hash_of(database), _TABLE, b"Table;")
+
+
+def to_json(document: Document) -> bytes:
+    """A document as it goes into an archive."""
+    return json.dumps(document, separators=(",", ":")).encode()
+
+
+def read_database(data: bytes) -> DatabaseInfo:
+    """Read a DBInfo of an archive, where br has given TiDB's own databases other names."""
+    database = _database(_parse(data, b"DBInfo"), b"DBInfo")
+    return structs.replace(database, name=database.name.removeprefix(_RENAMED))
+
+
+def read_table(database: DatabaseInfo, data: bytes) -> TableInfo:
+    """Read a TableInfo of an archive."""
+    return _table(database, data, b"TableInfo")
+
+
+def _parse(data: bytes, field: bytes) -> Document:
+    try:
+        document = loads(data, _MAX_VALUES)
+    except ValueError as e:
+        raise CorruptionError(f"schema {field!a}: is no readable JSON ({e})") from None
+    if not isinstance(document, dict):
+        raise CorruptionError(f"schema {field!a}: is no JSON object")
+    return document
+
+
+def _database(document: Document, field: bytes) -> DatabaseInfo:
+    return DatabaseInfo(_id(document, field), _name(document, "db_name", field), document)
+
+
+def _table(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
+    head = read_head(data, field)
+    return TableInfo(database, head.id, head.name.text, data, head.partitions, head.indexes)
+
+
+def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> TableInfo:
+    try:
+        return _table(database, data, field)
+    except CorruptionError as e:
+        name = read_name(data) or field.decode(errors="replace")
+        return TableInfo(database, 0, name, data, (), (), str(e))
+
+
+def _id(document: Document, field: bytes) -> int:
+    number = document.get("id")
+    if not isinstance(number, int) or not 0 < number < 1 << 63:
+        raise CorruptionError(f"schema {field!a}: has no id")
+    return number
+
+
+def _name(document: Document, member: str, field: bytes) -> str:
+    name = document.get(member)
+    text = name.get("O") if isinstance(name, dict) else None
+    if not isinstance(text, str):
+        raise CorruptionError(f"schema {field!a}: has no name")
+    return text
+
+
+def _objects(document: Document, member: str) -> list[Document]:
+    """The objects of a list; none where it is null, or not there."""
+    entries = document.get(member)
+    return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
+
+
+def _integer(document: Document, member: str) -> int:
+    number = document.get(member, 0)
+    return number if isinstance(number, int) else 0
+
+
+def _number(value: bytes, field: bytes) -> int:
+    try:
+        return int(value)
+    except ValueError:
+        raise CorruptionError(f"schema {field!a}: {value[:40]!a} is no number") from None

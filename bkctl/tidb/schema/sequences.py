@@ -1,0 +1,53 @@
+"""The statements that make a new sequence continue where the sequence in a backup stopped.
+
+SETVAL cannot do this in TiDB. It compares its argument with the server's cache, which is 0 for a
+new sequence, and returns NULL for a positive value of a descending sequence or a negative value of
+an ascending one. ALTER SEQUENCE ... RESTART WITH sets the stored counter in every case.
+"""
+
+from __future__ import annotations
+
+from bkctl.tidb.schema.counters import MAX_SIGNED
+from bkctl.tidb.schema.table_info import Sequence, Table
+
+
+def last_value(table: Table) -> int:
+    """Return the last value that a sequence allocated, or the value before its start."""
+    assert table.sequence is not None
+    sequence = table.sequence
+    # br lets a counter at the largest value overflow; no sequence can reach the smallest one.
+    is_overflow = table.auto_inc_id == -MAX_SIGNED - 1
+    last = MAX_SIGNED if is_overflow else table.auto_inc_id - 1
+    if sequence.increment > 0:
+        return min(max(last, sequence.min_value - 1), sequence.max_value)
+    return max(min(last, sequence.max_value + 1), sequence.min_value)
+
+
+def restart_statements(table: Table, name: str) -> list[str]:
+    """Return the statements that set the position of the new sequence `name` in TiDB."""
+    assert table.sequence is not None
+    sequence, last = table.sequence, last_value(table)
+    step = 1 if sequence.increment > 0 else -1
+    statements = []
+    if _counts_from_bound(table, sequence):
+        end = sequence.max_value if step > 0 else sequence.min_value
+        statements += [f"ALTER SEQUENCE {name} RESTART WITH {end + step}", f"DO NEXTVAL({name})"]
+    if statements or last + step != sequence.start:
+        statements.append(f"ALTER SEQUENCE {name} RESTART WITH {last + step}")
+    return statements
+
+
+def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
+    """Return whether a sequence has cycled onto other values than those that follow its start.
+
+    After its first round, a sequence counts from MINVALUE, or from MAXVALUE if it descends.
+    """
+    bound = sequence.min_value if sequence.increment > 0 else sequence.max_value
+    if not sequence.is_cycle or (sequence.start - bound) % sequence.increment == 0:
+        return False
+    if table.sequence_round is not None:
+        return table.sequence_round > 0
+    # An archive of br does not record the round, but the last value shows what it counted from.
+    last = last_value(table)
+    is_unused = last + (1 if sequence.increment > 0 else -1) == sequence.start
+    return not is_unused and (last - bound) % sequence.increment == 0

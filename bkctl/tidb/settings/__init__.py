@@ -1,0 +1,1 @@
+"""TiDB settings that take effect through PD: placement, resource groups and attributes."""

@@ -1,0 +1,227 @@
+"""Finds the settings in TiDB's meta keys that restoring those keys alone does not handle.
+
+Resource groups, placement policies, TiFlash replicas and table attributes take effect through PD,
+which no backup contains. TTL tables need attention for the opposite reason: their jobs start as
+soon as TiDB does.
+
+One ID counter is also out of place. After a table with AUTO_ID_CACHE=1 is renamed into another
+database, a running TiDB keeps counting under the old database. A newly started TiDB looks under the
+new one, and would allocate IDs that are already in use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+import msgspec
+from msgspec import Raw, Struct, field
+
+from bkctl.errors import CorruptionError
+from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo
+from bkctl.tidb.schema.table_info import PUBLIC
+from bkctl.tidb.settings.placement_policies import PlacementPolicy
+from bkctl.tidb.settings.resource_groups import ResourceGroup
+from bkctl.tidb.settings.table_attributes import Attributes, read_attributes
+from bkctl.tidb.tablecodec import field_of, hash_range
+
+_Stored = TypeVar("_Stored", PlacementPolicy, ResourceGroup)
+_DECODE_ERRORS = (ValueError, msgspec.MsgspecError, RecursionError)
+
+
+class PolicyUse(Struct, frozen=True):
+    """A table (with the IDs of its partitions after its own) or a partition that has a policy."""
+
+    name: str
+    physical_ids: tuple[int, ...]
+    is_partition: bool = False
+
+
+class Statements(Struct, frozen=True):
+    """The SQL statements that put a setting of the named table or partition into force again."""
+
+    name: str
+    sql: tuple[str, ...]
+
+
+class TtlTable(Struct, frozen=True):
+    """A table with TTL_ENABLE='ON'; `meta_key` is the raw user key of its TableInfo."""
+
+    name: str
+    meta_key: bytes
+    enable_statement: str
+
+
+class ClusterSettings(Struct, frozen=True):
+    """The settings found; `policy_uses` is keyed by policy ID.
+
+    `unreadable_tables` are messages about table schemas that could not be read, and `problems`
+    are messages about other metadata that could not be interpreted.
+    """
+
+    resource_groups: list[ResourceGroup] = field(default_factory=list)
+    policies: dict[int, PlacementPolicy] = field(default_factory=dict)
+    policy_uses: dict[int, list[PolicyUse]] = field(default_factory=dict)
+    tiflash_replicas: list[Statements] = field(default_factory=list)
+    attributes: list[Statements] = field(default_factory=list)
+    auto_increments: list[Statements] = field(default_factory=list)
+    ttl_tables: list[TtlTable] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    unreadable_tables: list[str] = field(default_factory=list)
+
+
+class _PolicyReference(Struct, frozen=True):
+    id: int
+
+
+class _PartitionSettings(Struct, frozen=True):
+    id: int
+    policy_ref_info: _PolicyReference | None = None
+
+
+class _Partitioning(Struct, frozen=True):
+    definitions: list[_PartitionSettings] | None = None
+
+
+class _TiFlashReplica(Struct, frozen=True):
+    count: int = field(name="Count")
+    location_labels: list[str] | None = field(name="LocationLabels", default=None)
+
+
+class _Ttl(Struct, frozen=True):
+    enable: bool = False
+
+
+class _TableSettings(Struct, frozen=True):
+    """The few fields of a TableInfo that matter here, so that no other field can be an obstacle."""
+
+    policy_ref_info: _PolicyReference | None = None
+    partition: _Partitioning | None = None
+    tiflash_replica: _TiFlashReplica | None = None
+    ttl_info: _Ttl | None = None
+    auto_id_cache: int = 0
+
+
+def read_cluster_settings(records: Records) -> ClusterSettings:
+    """Read the settings; metadata that cannot be interpreted is reported in the result."""
+    settings = ClusterSettings()
+    problems = settings.problems
+    try:
+        settings.resource_groups.extend(
+            _read_hash(records, b"ResourceGroups", ResourceGroup, "resource group", problems)
+        )
+        for policy in _read_hash(records, b"Policies", PlacementPolicy, "policy", problems):
+            settings.policies[policy.id] = policy
+        attributes = read_attributes(records, problems.append)
+        schemas = SchemaReader(records)
+        counters = _read_auto_increment_counters(schemas)
+        for table in schemas.all_tables():
+            _add_table(settings, table, attributes, counters.get(table.id, {}))
+    except CorruptionError as e:
+        settings.unreadable_tables.append(f"cannot read all of TiDB's schemas: {e}")
+    return settings
+
+
+def disable_ttl(table_info: bytes) -> bytes:
+    """Return a stored TableInfo with TTL_ENABLE='OFF'; raises CorruptionError for an invalid one.
+
+    All other values keep their bytes and their order, because TiDB searches this JSON as text.
+    """
+    try:
+        members = msgspec.json.decode(table_info, type=dict[str, Raw])
+        ttl = msgspec.json.decode(members.get("ttl_info", b"null"), type=dict[str, Raw])
+    except _DECODE_ERRORS as e:
+        raise CorruptionError(f"the table's schema has no valid TTL settings ({e})") from None
+    members["ttl_info"] = Raw(msgspec.json.encode(ttl | {"enable": False}))
+    return msgspec.json.encode(members)
+
+
+def _read_hash(
+    records: Records, key: bytes, kind: type[_Stored], label: str, problems: list[str]
+) -> Iterator[_Stored]:
+    """Yield the public entries of a hash whose values are a version byte followed by JSON."""
+    for raw_key, value in records(*hash_range(key)):
+        try:
+            if value[:1] != b"\0":
+                raise ValueError("its format version is unknown")
+            document = msgspec.json.decode(value[1:], type=dict[str, object])
+            entry = msgspec.convert(document, kind)
+        except _DECODE_ERRORS as e:
+            name = field_of(raw_key, key).decode("ascii", "replace")
+            problems.append(f"cannot read the {label} {name}, so it is not restored to PD: {e}")
+            continue
+        if entry.state != PUBLIC:
+            continue
+        if unknown := sorted(_unknown_options(document, entry)):
+            problems.append(
+                f"the {label} {entry.name.text} has options that bkctl does not know and does not "
+                f"restore to PD: {', '.join(unknown)}"
+            )
+        yield entry
+
+
+def _unknown_options(document: Mapping[str, object], known: Struct) -> Iterator[str]:
+    """Yield the names of the members that are set in `document` but are no field of `known`."""
+    for name, value in document.items():
+        if name not in known.__struct_fields__:
+            if value:
+                yield name
+        elif name != "name" and isinstance(value, dict):
+            yield from _unknown_options(value, getattr(known, name))
+
+
+def _read_auto_increment_counters(schemas: SchemaReader) -> dict[int, dict[int, int]]:
+    """Return the unsigned counters of AUTO_ID_CACHE=1 tables, by table ID and database ID."""
+    counters: dict[int, dict[int, int]] = {}
+    for database in schemas.databases:
+        key = b"DB:%d" % database.id
+        for raw_key, value in schemas.records(*hash_range(key, b"IID:", b"IID;")):
+            table_id = field_of(raw_key, key).removeprefix(b"IID:")
+            if table_id.isdigit() and value.removeprefix(b"-").isdigit():
+                counters.setdefault(int(table_id), {})[database.id] = int(value) % (1 << 64)
+    return counters
+
+
+def _add_table(
+    settings: ClusterSettings,
+    table: TableInfo,
+    attributes: Mapping[int, Attributes],
+    counters: Mapping[int, int],
+) -> None:
+    try:
+        own = msgspec.json.decode(table.stored, type=_TableSettings)
+    except _DECODE_ERRORS as e:
+        settings.unreadable_tables.append(f"cannot read the settings of {table.full_name}: {e}")
+        return
+    alter = f"ALTER TABLE {quoted(table.database.name, table.name)}"
+    names = table.physical_names
+    if own.policy_ref_info is not None:
+        use = PolicyUse(table.full_name, table.physical_ids)
+        settings.policy_uses.setdefault(own.policy_ref_info.id, []).append(use)
+    for each in (own.partition.definitions or ()) if own.partition else ():
+        if each.policy_ref_info is not None and each.id in names:
+            use = PolicyUse(names[each.id], (each.id,), is_partition=True)
+            settings.policy_uses.setdefault(each.policy_ref_info.id, []).append(use)
+    if (replica := own.tiflash_replica) is not None and replica.count:
+        labels = ", ".join(map(text_of, replica.location_labels or ()))
+        wanted = f"{replica.count} LOCATION LABELS {labels}" if labels else replica.count
+        # TiDB ignores a statement that sets the count that the table already has. Setting 0 also
+        # clears the flag that marks the replica as available for queries.
+        sql = tuple(f"{alter} SET TIFLASH REPLICA {count};" for count in (0, wanted))
+        settings.tiflash_replicas.append(Statements(table.full_name, sql))
+    clauses = {each.id: f" PARTITION {quoted(each.name)}" for each in table.partitions}
+    for physical_id in table.physical_ids:
+        if physical_id in attributes:
+            text = text_of(attributes[physical_id].text)
+            statement = f"{alter}{clauses.get(physical_id, '')} ATTRIBUTES={text};"
+            settings.attributes.append(Statements(names[physical_id], (statement,)))
+    # TiDB 8.5 records the old database in `old_schema_id` but does not read that field. For a
+    # version that does, the statement is harmless.
+    last_id = max(counters.values(), default=0)
+    if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
+        statement = f"{alter} AUTO_INCREMENT={min(last_id + 1, (1 << 64) - 1)};"
+        settings.auto_increments.append(Statements(table.full_name, (statement,)))
+    if own.ttl_info is not None and own.ttl_info.enable:
+        meta_key, _ = hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)
+        settings.ttl_tables.append(TtlTable(table.full_name, meta_key, f"{alter} TTL_ENABLE='ON';"))

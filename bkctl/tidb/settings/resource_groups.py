@@ -1,0 +1,76 @@
+"""TiDB's resource groups, and the form in which PD's resource manager needs them.
+
+TiDB stores a group in its meta keys and sends it to PD only when the group is created or altered.
+Sessions ask PD, so a group that PD does not know fails them with error 8249. No statement repairs
+that: CREATE finds the group in the meta keys, and ALTER does not find it in PD.
+
+Source: TiDB's ddl/resourcegroup package, and resource_manager.proto in kvproto.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from bkctl.tidb.schema.table_info import Name
+
+_REQUEST_UNIT_MODE = 1
+
+
+class QueryLimit(Struct, frozen=True):
+    """The QUERY_LIMIT option. TiDB and PD number actions and watch types in the same way."""
+
+    exec_elapsed_time_ms: int = 0
+    processed_keys: int = 0
+    request_unit: int = 0
+    action: int = 0
+    switch_group_name: str = ""
+    watch_type: int = 0
+    watch_duration_ms: int = 0
+
+
+class Background(Struct, frozen=True):
+    """The BACKGROUND option."""
+
+    job_types: list[str] | None = None
+    utilization_limit: int = 0
+
+
+class ResourceGroup(Struct, frozen=True):
+    """TiDB's ResourceGroupInfo; a negative `burst_limit` means BURSTABLE."""
+
+    id: int
+    name: Name
+    state: int
+    ru_per_sec: int
+    priority: int = 0
+    burst_limit: int = 0
+    runaway: QueryLimit | None = None
+    background: Background | None = None
+
+    def to_pd_document(self) -> dict[str, object]:
+        """Return the group as a document for the HTTP API of PD's resource manager."""
+        bucket = {"fill_rate": self.ru_per_sec, "burst_limit": self.burst_limit}
+        document: dict[str, object] = {
+            "name": self.name.folded,
+            "mode": _REQUEST_UNIT_MODE,
+            "priority": self.priority,
+            "r_u_settings": {"r_u": {"settings": bucket}},
+        }
+        if (limit := self.runaway) is not None:
+            watch = {"type": limit.watch_type, "lasting_duration_ms": limit.watch_duration_ms}
+            document["runaway_settings"] = {
+                "rule": {
+                    "exec_elapsed_time_ms": limit.exec_elapsed_time_ms,
+                    "processed_keys": limit.processed_keys,
+                    "request_unit": limit.request_unit,
+                },
+                "action": limit.action,
+                "switch_group_name": limit.switch_group_name,
+                "watch": watch if limit.watch_type else None,
+            }
+        if self.background is not None:
+            document["background_settings"] = {
+                "job_types": self.background.job_types,
+                "utilization_limit": self.background.utilization_limit,
+            }
+        return document

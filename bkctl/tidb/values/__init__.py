@@ -1,0 +1,1 @@
+"""Decode, format and encode the values of columns."""

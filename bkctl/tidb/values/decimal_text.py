@@ -1,0 +1,45 @@
+"""DECIMALs as text, many at a time.
+
+Nine digits are in four bytes, the rest of those before the point, and of those behind it, in fewer;
+the first bit is set in what is not negative, and all other bits are turned round in what is.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from bkctl.codec.strings import U8, ByteStrings
+from bkctl.tidb.values.int_text import digits, with_signs
+
+_GROUP, _GROUP_SIZE = 9, 4
+
+
+def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
+    """Those with so many digits before the point, and behind it, by the rows of their bytes."""
+    is_negative = stored[:, 0] < 0x80
+    stored ^= np.where(is_negative, 0xFF, 0).astype(np.uint8)[:, None]
+    stored[:, 0] ^= 0x80
+    # A sign, the digits before the point, of which there is one at least, the point, and the rest.
+    point = 1 + max(whole, 1)
+    lines = np.full((len(stored), point + 1 + scale), ord("."), np.uint8)
+    lines[:, 1] = ord("0")
+    at, place, total = 0, 1, np.zeros(len(stored), np.int64)
+    for count in _groups(whole, scale):
+        place = point + 1 if place == 1 + whole else place
+        width = (count + 1) // 2 if count < _GROUP else _GROUP_SIZE
+        number = stored[:, at].astype(np.int64)
+        for column in range(at + 1, at + width):
+            number = number << 8 | stored[:, column]
+        lines[:, place : place + count] = digits(number, count)
+        at, place, total = at + width, place + count, total | number
+    is_digit = lines[:, 1:point] != ord("0")
+    is_digit[:, -1] = True  # the last one stays
+    ends = lines.shape[1] - (scale == 0)
+    return with_signs(lines, is_digit.argmax(axis=1) + 1, ends, is_negative & (total > 0))
+
+
+def _groups(whole: int, scale: int) -> list[int]:
+    """The numbers of digits that are stored together."""
+    head = [whole % _GROUP] if whole % _GROUP else []
+    tail = [scale % _GROUP] if scale % _GROUP else []
+    return head + [_GROUP] * (whole // _GROUP + scale // _GROUP) + tail

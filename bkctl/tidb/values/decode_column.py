@@ -1,0 +1,317 @@
+"""The values of a column, many at a time: as numbers, as moments, and as the text SQL gives.
+
+    whole numbers    1, 2, 4 or 8 bytes, LE; also ENUM, SET (a bit for each of its names) and BIT
+    REAL             8 bytes that sort
+    DECIMAL          precision, scale, then nine digits in four bytes, the rest in fewer
+    DATE, DATETIME   (year * 13 + month) << 5 | day, << 17 | hour << 12 | minute << 6 | second,
+    and TIMESTAMP    << 24 | microseconds; TIMESTAMP in UTC
+    TIME             nanoseconds
+    texts            as they are; vectors: their length (4), then so many REALs of 4 bytes
+
+Where a cell is empty, what comes of it means nothing. Source: TiDB's types, codec and server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+from msgspec import Struct
+
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, gather, put
+from bkctl.errors import CorruptionError
+from bkctl.tidb.row.datums import decimal_size
+from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.schema.table_info import UNSIGNED, Column
+from bkctl.tidb.values.datetime_text import moment_lines
+from bkctl.tidb.values.decimal_text import decimal_lines
+from bkctl.tidb.values.float_text import Reals, plain_texts, sql_texts
+from bkctl.tidb.values.int_text import digits, number_texts, with_signs
+from bkctl.tidb.values.json_text import json_text
+
+TINY, SHORT, LONG, FLOAT, DOUBLE, TIMESTAMP, LONGLONG, INT24 = 1, 2, 3, 4, 5, 7, 8, 9
+DATE, TIME, DATETIME, YEAR, BIT = 10, 11, 12, 13, 16
+VECTOR, JSON, DECIMAL, ENUM, SET = 225, 245, 246, 247, 248
+
+WHOLE = frozenset({TINY, SHORT, LONG, LONGLONG, INT24})
+REALS = frozenset({FLOAT, DOUBLE})
+MOMENTS = frozenset({DATE, DATETIME, TIMESTAMP})
+TEXTS = frozenset({15, 249, 250, 251, 252, 253, 254})
+"""What is stored as it is, be it text or bytes."""
+
+NUMBERS = WHOLE | REALS | {DECIMAL, YEAR}
+"""What is written without quotes."""
+
+_FEW = 1 << 12
+_MICROSECOND = 1000
+
+
+class Moments(Struct, frozen=True):
+    """Points in time by their parts, any of which may be zero."""
+
+    year: I64
+    month: I64
+    day: I64
+    second: I64
+    """Of the day."""
+    micros: I64
+
+    @property
+    def is_real(self) -> npt.NDArray[np.bool_]:
+        """Whether a calendar has the date."""
+        year, month, day = self.year, self.month, self.day
+        is_leap = (year % 4 == 0) & ((year % 100 != 0) | (year % 400 == 0))
+        longest = _MONTHS[np.minimum(month, 13)] + (is_leap & (month == 2))
+        real: npt.NDArray[np.bool_] = (year > 0) & (day > 0) & (day <= longest)
+        return real
+
+    @property
+    def days(self) -> I64:
+        """Since 1970, of what is real."""
+        # Years that begin in March end with the day that is not in all of them.
+        year = self.year - (self.month <= 2)
+        month = (self.month + 9) % 12
+        of_year = (153 * month + 2) // 5 + self.day - 1
+        days: I64 = 365 * year + year // 4 - year // 100 + year // 400 + of_year - 719468
+        return days
+
+
+_MONTHS = np.array([0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 0], np.int64)
+
+
+def whole_numbers(column: Column, values: ByteStrings) -> I64 | U64:
+    """Whole numbers of the column's sign.
+
+    What does not fit the column is as SQL shows it: changing a column's type has left such.
+    """
+    is_unsigned = bool(column.type.flags & UNSIGNED) and column.type.kind != YEAR
+    if not is_unsigned:
+        return signed(values)
+    numbers = unsigned(values)
+    return numbers if column.type.kind == LONGLONG else numbers.view(np.int64)
+
+
+def signed(values: ByteStrings) -> I64:
+    """Whole numbers with a sign."""
+    numbers: I64 = _shifted(values).view(np.int64) >> _unused(values).astype(np.int64)
+    return numbers
+
+
+def unsigned(values: ByteStrings) -> U64:
+    """Whole numbers without one."""
+    numbers: U64 = _shifted(values) >> _unused(values)
+    return numbers
+
+
+def _shifted(values: ByteStrings) -> U64:
+    """Each number's bytes as the highest of eight; those behind it do not matter."""
+    if (is_long := values.lengths > 8).any():
+        raise DamagedRowError(int(is_long.argmax()), "a whole number has more than 8 bytes")
+    read = gather(values.data, values.starts, 8).view("<u8").ravel()
+    read[values.lengths == 0] = 0
+    shifted: U64 = read << _unused(values)
+    return shifted
+
+
+def _unused(values: ByteStrings) -> U64:
+    # What is empty has no number: a shift by all bits is not defined.
+    unused: U64 = (64 - 8 * np.maximum(values.lengths, 1)).astype(np.uint64)
+    return unused
+
+
+def reals(values: ByteStrings) -> npt.NDArray[np.float64]:
+    """Numbers of floating point; FLOAT has them as DOUBLE."""
+    has_value = values.lengths > 0
+    if (is_other := has_value & (values.lengths != 8)).any():
+        raise DamagedRowError(int(is_other.argmax()), "a REAL does not have 8 bytes")
+    bits = gather(values.data, values.starts, 8).view(">u8").ravel().astype(np.uint64)
+    is_positive = bits >> np.uint64(63) == 1
+    bits = np.where(is_positive, bits ^ np.uint64(1 << 63), ~bits)
+    return np.where(has_value, bits.view(np.float64), 0.0)
+
+
+def moments(values: ByteStrings) -> Moments:
+    """Points in time."""
+    packed = unsigned(values).view(np.int64)
+    date, time = packed >> 41, packed >> 24 & 0x1FFFF
+    second = (time >> 12) * 3600 + (time >> 6 & 63) * 60 + (time & 63)
+    months = date >> 5
+    return Moments(months // 13, months % 13, date & 31, second, packed & 0xFFFFFF)
+
+
+def texts(column: Column, values: ByteStrings) -> ByteStrings:
+    """Values as SQL gives them: text, or bytes where the column has those.
+
+    Raises DamagedRowError, and CorruptionError for a type that is unknown.
+    """
+    kind = column.type
+    if kind.kind in WHOLE:
+        return _of_numbers(whole_numbers(column, values))
+    if kind.kind == YEAR:
+        return _lines(digits(signed(values), 4), 4)
+    if kind.kind in REALS:
+        return real_texts(reals(values), is_single=kind.kind == FLOAT)
+    if kind.kind == DECIMAL:
+        return decimal_texts(values)
+    if kind.kind in MOMENTS:
+        return _packed_texts(column, unsigned(values))
+    if kind.kind == TIME:
+        return _time_texts(signed(values), max(kind.decimals, 0))
+    if kind.kind == ENUM:
+        names = [b"", *(each.encode() for each in kind.elements or ())]
+        numbers = unsigned(values)
+        return ByteStrings.of(names).take(
+            np.where(numbers < len(names), numbers, 0).astype(np.int64)
+        )
+    if kind.kind == SET:
+        return _set_texts(unsigned(values), [each.encode() for each in kind.elements or ()])
+    if kind.kind == BIT:
+        width = (max(kind.length, 1) + 7) // 8
+        return _lines(
+            unsigned(values).astype(">u8").view(np.uint8).reshape(-1, 8)[:, 8 - width :], width
+        )
+    if kind.kind == JSON:
+        return _each(values, json_text)
+    if kind.kind == VECTOR:
+        return _vector_texts(values)
+    if kind.kind in TEXTS:
+        return values
+    raise CorruptionError(f"column {column.name.text!a} has the unknown type {kind.kind}")
+
+
+def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> ByteStrings:
+    """Numbers with the fewest digits that tell them.
+
+    With `is_short`, very large and very small ones of FLOAT have six, as MySQL gives them.
+    """
+    with np.errstate(over="ignore"):
+        numbers = numbers.astype(np.float32 if is_single else np.float64)
+    return sql_texts(numbers, is_rounded=is_single and is_short)
+
+
+def decimal_texts(values: ByteStrings) -> ByteStrings:
+    """DECIMALs with all digits behind the point."""
+    has_value = values.lengths > 0
+    if not has_value.any():
+        return values
+    if (is_short := has_value & (values.lengths < 3)).any():
+        raise DamagedRowError(int(is_short.argmax()), "a DECIMAL is cut short")
+    shapes = gather(values.data, values.starts, 2).view("<u2").ravel()
+    shapes[~has_value] = shapes[has_value.argmax()]
+    if (shapes == shapes[0]).all():
+        return _of_shape(values, int(shapes[0]), np.arange(len(values)))
+    places = [np.flatnonzero(shapes == shape) for shape in np.unique(shapes)]
+    found = [_of_shape(values.take(rows), int(shapes[rows[0]]), rows) for rows in places]
+    order = np.empty(len(values), np.int64)
+    order[np.concatenate(places)] = np.arange(len(values))
+    return ByteStrings.joined(found).take(order)
+
+
+def _of_shape(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
+    """DECIMALs of one precision and scale, and their rows; what is empty comes to anything."""
+    precision, scale = shape & 0xFF, shape >> 8
+    size = 2 + decimal_size(precision, scale) if scale <= precision else 0
+    if (is_other := (values.lengths > 0) & (values.lengths != size)).any():
+        raise DamagedRowError(int(rows[is_other.argmax()]), "a DECIMAL has a wrong length")
+    starts = np.where(values.lengths > 0, values.starts + 2, 0)
+    return decimal_lines(gather(values.data, starts, size - 2), precision - scale, scale)
+
+
+def moment_texts(column: Column, found: Moments) -> ByteStrings:
+    """Points in time with as many digits behind the second as the column has."""
+    hour, second = np.divmod(found.second, 3600)
+    minute, second = np.divmod(second, 60)
+    date = (found.year * 13 + found.month) << 5 | found.day
+    time = hour << 12 | minute << 6 | second
+    packed = (date << 17 | time) << 24 | found.micros
+    return _packed_texts(column, packed.view(np.uint64))
+
+
+def _packed_texts(column: Column, packed: U64) -> ByteStrings:
+    if column.type.kind == DATE:
+        return _lines(moment_lines(packed, has_fraction=False), 10)
+    places = max(column.type.decimals, 0)
+    return _lines(moment_lines(packed, has_fraction=places > 0), 20 + places if places else 19)
+
+
+def _time_texts(nanoseconds: I64, places: int) -> ByteStrings:
+    """A sign, and two digits of hours at least."""
+    second, micros = np.divmod(np.abs(nanoseconds) // _MICROSECOND, 10**6)
+    minute, second = np.divmod(second, 60)
+    hour, minute = np.divmod(minute, 60)
+    if (is_long := hour > 999).any():
+        raise DamagedRowError(int(is_long.argmax()), "a TIME has more than 999 hours")
+    shown = np.full((len(hour), 11 + places), ord(":"), np.uint8)
+    shown[:, 1:4] = digits(hour, 3)
+    shown[:, 5:7] = digits(minute, 2)
+    shown[:, 8:10] = digits(second, 2)
+    if places:
+        shown[:, 10] = ord(".")
+        shown[:, 11:] = digits(micros, 6)[:, :places]
+    firsts = np.where(hour > 99, 1, 2)
+    return with_signs(shown, firsts, shown.shape[1] - (places == 0), nanoseconds < 0)
+
+
+def _set_texts(numbers: U64, names: Sequence[bytes]) -> ByteStrings:
+    if (is_more := numbers > (1 << len(names)) - 1).any():
+        row = int(is_more.argmax())
+        raise DamagedRowError(row, f"a SET has names that its column has not: {numbers[row]:b}")
+    found, places = _distinct(numbers)
+    shown = [
+        b",".join(name for bit, name in enumerate(names) if number >> bit & 1)
+        for number in found.tolist()
+    ]
+    return ByteStrings.of(shown).take(places)
+
+
+def _distinct(numbers: U64) -> tuple[U64 | I64, I64]:
+    """The different numbers, and for each number the place of its own among them."""
+    if int(numbers.max(initial=0)) >= _FEW:
+        found, places = np.unique(numbers, return_inverse=True)
+        return found, places.ravel()
+    is_there = np.zeros(_FEW, np.bool_)
+    is_there[numbers] = True
+    return np.flatnonzero(is_there), (np.cumsum(is_there) - 1)[numbers]
+
+
+def _vector_texts(values: ByteStrings) -> ByteStrings:
+    """Their numbers side by side, in brackets."""
+    has_value = values.lengths > 0
+    counts = gather(values.data, values.starts, 4).view("<u4").ravel().astype(np.int64)
+    if (is_other := has_value & (values.lengths != 4 + 4 * counts)).any():
+        raise DamagedRowError(int(is_other.argmax()), "a vector has a wrong length")
+    own = ByteStrings(values.data, values.starts + 4 * has_value, values.lengths - 4 * has_value)
+    shown = plain_texts(own.side_by_side().view("<f4"))
+    # Each number has a sign behind it, and each vector one before it; an empty one has both.
+    sums = np.concatenate(([0], np.cumsum(shown.lengths + 1)))
+    ends = np.cumsum(own.lengths // 4)
+    sizes = 1 + np.maximum(np.diff(sums[ends], prepend=0), 1)
+    starts = np.cumsum(sizes) - sizes
+    text = np.full(int(sizes.sum()), ord(","), np.uint8)
+    before = np.repeat(starts + 1 - sums[ends - own.lengths // 4], own.lengths // 4)
+    put(text, sums[:-1] + before, shown)
+    text[starts], text[starts + sizes - 1] = ord("["), ord("]")
+    return ByteStrings(text, starts, sizes)
+
+
+def _each(values: ByteStrings, text_of: object) -> ByteStrings:
+    assert callable(text_of)
+    shown = []
+    for row, stored in enumerate(values.tolist()):
+        try:
+            shown.append(text_of(stored).encode() if stored else b"")
+        except CorruptionError as e:
+            raise DamagedRowError(row, str(e)) from None
+    return ByteStrings.of(shown)
+
+
+def _of_numbers(numbers: I64 | U64) -> ByteStrings:
+    return number_texts(np.abs(numbers).view(np.uint64), numbers < 0)
+
+
+def _lines(rows: U8, width: int) -> ByteStrings:
+    """The first `width` letters of each row."""
+    count, stride = rows.shape
+    starts, lengths = np.arange(count) * stride, np.full(count, width, np.int64)
+    return ByteStrings(rows.ravel(), starts, lengths, width, stride=stride)

@@ -1,0 +1,136 @@
+"""Numbers of floating point as text, in the fewest digits that tell them.
+
+Where those are few they are found many at a time, else Python writes each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+import numpy.typing as npt
+
+from bkctl.codec.strings import I64, ByteStrings
+from bkctl.tidb.values.int_text import number_texts
+
+Reals = npt.NDArray[np.floating]
+
+_LEAST_PLAIN, _MOST_PLAIN = 1e-15, 1e15
+_MOST_PLACES = 12
+_MOST, _MOST_SINGLE = 1e15, float(1 << 24)
+_BEHIND_SINGLE, _HALF_OF_SINGLE = np.uint64((1 << 29) - 1), np.uint64(1 << 28)
+_POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
+
+
+def plain_texts(numbers: Reals) -> ByteStrings:
+    """FLOATs or DOUBLEs, by their type, without exponents."""
+    shown, others = _short_texts(numbers)
+    return _replaced(shown, others, map(positional, _written(numbers[others])))
+
+
+def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
+    """Numbers as SQL shows them: very large and very small ones have exponents.
+
+    With `is_rounded`, these have six digits. What is no number is 0.
+    """
+    shown, others = _short_texts(numbers)
+    numbers = numbers[others]
+    sizes, kind = np.abs(numbers), numbers.dtype.type
+    is_plain = (sizes >= kind(_LEAST_PLAIN)) & (sizes < kind(_MOST_PLAIN)) | (sizes == 0)
+    texts = []
+    for number, text, has_none in zip(
+        numbers.tolist(), _written(numbers), is_plain.tolist(), strict=True
+    ):
+        if has_none:
+            texts.append(positional(text))
+        elif not np.isfinite(number):
+            texts.append("0")
+        else:
+            mantissa, exponent = scientific(f"{number:.5e}" if is_rounded else text)
+            texts.append(f"{mantissa}e{'-' if exponent < 0 else ''}{abs(exponent):02}")
+    return _replaced(shown, others, texts)
+
+
+def _written(numbers: Reals) -> Iterable[str]:
+    """Numbers as Python writes them."""
+    is_single = numbers.dtype == np.float32
+    return numbers.astype("U32").tolist() if is_single else map(repr, numbers.tolist())
+
+
+def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStrings:
+    """The strings with others in some places."""
+    if not len(places):
+        return shown
+    others = ByteStrings.of([text.encode() for text in texts])
+    shown.starts[places], shown.lengths[places] = others.starts + len(shown.data), others.lengths
+    return ByteStrings(np.concatenate((shown.data, others.data)), shown.starts, shown.lengths)
+
+
+def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
+    """Numbers without exponents, and the places of those that it takes a closer look to write."""
+    whole, places = _short_decimals(np.abs(numbers))
+    others = np.flatnonzero(places < 0)
+    places[others] = 0
+    powers = _POWERS[places]
+    above = whole // powers
+    behind = (whole - above * powers) * _POWERS[places.max(initial=0) - places]
+    return number_texts(above.view(np.uint64), np.signbit(numbers), behind, places), others
+
+
+def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
+    """Numbers above zero as whole ones, and how many of the digits of those are behind the point.
+
+    That is -1 where a number needs more digits than can be told without looking at it closer.
+    """
+    is_single = sizes.dtype == np.float32
+    with np.errstate(invalid="ignore"):  # damaged ones may be no numbers
+        exact = sizes.astype(np.float64)
+    found, places = np.zeros(len(sizes), np.int64), np.full(len(sizes), -1)
+    # Those above have zeros instead of some of their digits.
+    is_open = exact < (_MOST_SINGLE if is_single else _MOST)
+    exact = np.where(is_open, exact, 0)
+    for place in range(_MOST_PLACES + 1):
+        # A FLOAT is multiplied exactly; a DOUBLE is the only one to begin with the same 15 digits.
+        whole = np.rint(exact * 10.0**place)
+        again = whole / 10.0**place
+        if is_single:
+            is_same = again.astype(np.float32) == sizes
+            is_same &= (again.view(np.uint64) & _BEHIND_SINGLE) != _HALF_OF_SINGLE
+        else:
+            is_same = (again == sizes) & (whole < _MOST)
+        is_same &= is_open
+        np.copyto(places, place, where=is_same)
+        np.copyto(found, whole, where=is_same, casting="unsafe")
+        is_open ^= is_same
+        if not is_open.any():
+            break
+    return found, places
+
+
+def positional(shown: str) -> str:
+    """A number that Python has written, without an exponent, and without a point at its end."""
+    mantissa, _, exponent = shown.partition("e")
+    if not exponent:
+        return mantissa.removesuffix(".0")
+    sign, digits, point = _digits(shown)
+    if point <= 0:
+        return f"{sign}0.{'0' * -point}{digits}"
+    if point >= len(digits):
+        return f"{sign}{digits.ljust(point, '0')}"
+    return f"{sign}{digits[:point]}.{digits[point:]}"
+
+
+def scientific(shown: str) -> tuple[str, int]:
+    """The same number, of at least 0.1 where it has no exponent: one digit before its point, and
+    the exponent.
+    """
+    sign, digits, point = _digits(shown)
+    return f"{sign}{digits[0]}.{digits[1:]}".removesuffix("."), point - 1
+
+
+def _digits(shown: str) -> tuple[str, str, int]:
+    """Its sign, its digits without zeros at their end, and how many are before the point."""
+    mantissa, _, exponent = shown.partition("e")
+    whole, _, fraction = mantissa.lstrip("-").partition(".")
+    digits = (whole + fraction).rstrip("0")
+    return "-" if mantissa.startswith("-") else "", digits, len(whole) + int(exponent or 0)

@@ -1,0 +1,250 @@
+"""JSON as rows have it, written as text the way TiDB shows it.
+
+    kind (1), then     01 object   members (4), size (4), for each key where it is (4) and its
+                                   length (2), for each value its kind (1) and where it is (4)
+                       03 array    the same without keys
+                       04 literal  00 null, 01 true, 02 false; in place of where a value is
+                       09 0A 0B    whole number, the same unsigned, REAL: 8 bytes, LE
+                       0C text     its length as a varint before it
+                       0D opaque   a type, then as a text
+                       0E 0F 10    DATE, DATETIME, TIMESTAMP: 8 bytes
+                       11 TIME     nanoseconds (8), digits behind the point (4)
+
+Source: TiDB's types package, and MySQL's binary JSON.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import NamedTuple
+
+from bkctl.codec.varint import decode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.tidb.values.float_text import positional, scientific
+
+OBJECT, ARRAY, LITERAL, INT, UINT, REAL = 1, 3, 4, 9, 10, 11
+TEXT, _OPAQUE, _DATE, _DATETIME, _TIMESTAMP, _TIME = 12, 13, 14, 15, 16, 17
+LITERALS = ("null", "true", "false")
+_NAME = struct.Struct("<IH")
+_KNOWN_NAMES, _MOST_KNOWN = 1024, 4096
+_COUNT, _MEMBER = struct.Struct("<I"), struct.Struct("<BI")
+_WHOLE, _NATURAL, _DOUBLE = struct.Struct("<q"), struct.Struct("<Q"), struct.Struct("<d")
+_SPECIAL = re.compile('["\\\\\x00-\x1f\u2028\u2029\ud800-\udfff]')
+_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+_SQL_TYPES = {_DATE: "DATE", _DATETIME: "DATETIME(6)", _TIMESTAMP: "DATETIME(6)", _TIME: "TIME(6)"}
+_VAR_STRING = 253
+"""The type of the opaque value that TiDB creates from a hexadecimal literal."""
+
+
+class TypedValue(NamedTuple):
+    """A value that JSON text can only show as a string: its path, and SQL that evaluates to it."""
+
+    path: str
+    expression: str
+
+
+def json_text(stored: bytes) -> str:
+    """Return the document as TiDB displays it; raise CorruptionError if it is invalid."""
+    try:
+        return _Document(stored, _FIXED).text()
+    except (IndexError, struct.error, UnicodeDecodeError):
+        raise CorruptionError("a JSON document is cut short") from None
+
+
+def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
+    """Return text that parses to the same document, and the values whose types text cannot keep.
+
+    TiDB displays the DOUBLE 10.0 as 10, which parses to an INTEGER; this text has 10.0.
+    Raise CorruptionError if the document is invalid.
+    """
+    try:
+        document = _Document(stored, _FIXED_FOR_LOADING)
+        text = document.text()
+        if not document.has_typed_values:
+            return text, []
+        return text, list(_Document(stored, _FIXED).typed_values())
+    except (IndexError, struct.error, UnicodeDecodeError):
+        raise CorruptionError("a JSON document is cut short") from None
+
+
+def real_text(number: float) -> str:
+    """A number as JSON has it: the fewest digits that tell it."""
+    shown = repr(number)
+    if 1e-6 <= abs(number) < 1e21 or not number:
+        return positional(shown)
+    if "n" in shown:
+        raise CorruptionError(f"a JSON document has the number {shown}")
+    mantissa, exponent = scientific(shown)
+    return f"{mantissa}e{exponent:+}"
+
+
+def _real_with_point(data: bytes, at: int) -> str:
+    shown = real_text(_DOUBLE.unpack_from(data, at)[0])
+    return shown if "." in shown or "e" in shown else f"{shown}.0"
+
+
+class _Document:
+    """Reads a document; no byte may be of two values, or a damaged one could grow without end."""
+
+    def __init__(self, data: bytes, fixed: dict[int, Callable[[bytes, int], str]]) -> None:
+        self._data, self._left, self._fixed = data, len(data), fixed
+        self.has_typed_values = False
+
+    def text(self) -> str:
+        """The whole of it, which may be nested thousands deep, as calls may not."""
+        shown: list[str] = []
+        to_come: list[str | tuple[int, int]] = [(self._data[0], 1)]
+        while to_come:
+            piece = to_come.pop()
+            if isinstance(piece, str):
+                shown.append(piece)
+            elif piece[0] in (OBJECT, ARRAY):
+                to_come += self._container(*piece)
+            else:
+                shown.append(self._scalar(*piece))
+        return "".join(shown)
+
+    def typed_values(self) -> Iterator[TypedValue]:
+        """Yield the dates, times and binary strings of a document that `text` has accepted."""
+        data = self._data
+        to_come = [("$", data[0], 1)]
+        while to_come:
+            path, kind, at = to_come.pop()
+            if kind in _SQL_TYPES:
+                shown = self._scalar(kind, at)[1:-1]
+                yield TypedValue(path, f"CAST('{shown}' AS {_SQL_TYPES[kind]})")
+            elif kind == _OPAQUE and data[at] == _VAR_STRING:
+                yield TypedValue(path, f"x'{self._text(at + 1).hex()}'")
+            elif kind in (OBJECT, ARRAY) and (count := _COUNT.unpack_from(data, at)[0]):
+                if kind == OBJECT:
+                    steps = [f".{name.lstrip('{, ')[:-2]}" for name in self._names(at, count)]
+                else:
+                    steps = [f"[{index}]" for index in range(count)]
+                members = self._take(at + 8 + (6 * count if kind == OBJECT else 0), 5 * count)
+                to_come += (
+                    (path + step, own, at + place)
+                    for step, (own, place) in zip(steps, _MEMBER.iter_unpack(members), strict=True)
+                )
+
+    def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
+        """Text, and the kinds and places of containers in it; what comes first is last."""
+        (count,) = _COUNT.unpack_from(self._data, at)
+        if not count:
+            return ["{}" if kind == OBJECT else "[]"]
+        if kind == OBJECT:
+            before, end = self._names(at, count), "}"
+            members = self._take(at + 8 + 6 * count, 5 * count)
+        else:
+            members, end = self._take(at + 8, 5 * count), "]"
+            before = chain(("[",), repeat(", "))
+        pieces: list[str | tuple[int, int]] = []
+        shown: list[str] = []
+        for begun, (own, place) in zip(before, _MEMBER.iter_unpack(members), strict=False):
+            if own == TEXT:
+                shown.append(f'{begun}"{_escaped(self._text(at + place))}"')
+            elif own == LITERAL:
+                shown.append(begun + LITERALS[place & 0xFF])
+            elif own in (OBJECT, ARRAY):
+                pieces += ("".join((*shown, begun)), (own, at + place))
+                shown = []
+            else:
+                shown.append(begun + self._scalar(own, at + place))
+        return ["".join((*shown, end)), *reversed(pieces)]
+
+    def _names(self, at: int, count: int) -> Iterable[str]:
+        """What stands before each value of an object; its names are one behind the other."""
+        places = self._take(at + 8, 6 * count)
+        (first,), (last, size) = _COUNT.unpack_from(places), _NAME.unpack(places[-6:])
+        text = self._take(at + first, last + size - first)
+        known = len(places) + len(text) <= _MOST_KNOWN
+        return _names_in(places, text) if known else _names_in.__wrapped__(places, text)
+
+    def _scalar(self, kind: int, at: int) -> str:
+        if kind >= _OPAQUE:
+            self.has_typed_values = True
+        if (read := self._fixed.get(kind)) is not None:
+            return read(self._data, at)
+        if kind == TEXT:
+            return f'"{_escaped(self._text(at))}"'
+        if kind == _OPAQUE:
+            encoded = base64.b64encode(self._text(at + 1)).decode()
+            return f'"base64:type{self._data[at]}:{encoded}"'
+        raise CorruptionError(f"a JSON document has a value of the unknown kind {kind}")
+
+    def _text(self, at: int) -> bytes:
+        """The bytes behind their length."""
+        size = self._data[at]
+        if size < 0x80:  # as most are
+            return self._take(at + 1, size)
+        return self._take(*reversed(decode_uvarint(self._data, at)))
+
+    def _take(self, at: int, size: int) -> bytes:
+        self._left -= size
+        if self._left < 0 or at + size > len(self._data):
+            raise CorruptionError("a JSON document is cut short")
+        return self._data[at : at + size]
+
+
+@lru_cache(_KNOWN_NAMES)
+def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
+    """The documents of a column have much the same names."""
+    named, first = [], int.from_bytes(places[:4], "little")
+    for begin, size in _NAME.iter_unpack(places):
+        if begin < first or begin - first + size > len(text):
+            raise CorruptionError("a JSON document has its names elsewhere")
+        named.append(f', "{_escaped(text[begin - first :][:size])}": ')
+    return ("{" + named[0][2:], *named[1:])
+
+
+def _escaped(text: bytes) -> str:
+    """What is between the quotes."""
+    shown = text.decode(errors="surrogateescape")
+    if shown.isprintable() and '"' not in shown and "\\" not in shown:
+        return shown
+    return _SPECIAL.sub(_escape, shown)
+
+
+def _escape(found: re.Match[str]) -> str:
+    character = found[0]
+    if "\ud800" <= character <= "\udfff":
+        return "\\ufffd"
+    return _ESCAPES.get(character) or f"\\u{ord(character):04x}"
+
+
+def _moment(data: bytes, at: int) -> str:
+    """Bits from the highest: year 14, month 4, day 5, hour 5, minute 6, second 6, micros 20, 4."""
+    (stored,) = _NATURAL.unpack_from(data, at)
+    micros, second, minute = stored >> 4 & 0xFFFFF, stored >> 24 & 63, stored >> 30 & 63
+    return f'{_date(data, at)[:-1]} {stored >> 36 & 31:02}:{minute:02}:{second:02}.{micros:06}"'
+
+
+def _date(data: bytes, at: int) -> str:
+    (stored,) = _NATURAL.unpack_from(data, at)
+    return f'"{stored >> 50:04}-{stored >> 46 & 15:02}-{stored >> 41 & 31:02}"'
+
+
+def _time(data: bytes, at: int) -> str:
+    (nanoseconds,) = _WHOLE.unpack_from(data, at)
+    second, micros = divmod(abs(nanoseconds) // 1000, 10**6)
+    sign = "-" if nanoseconds < 0 else ""
+    return f'"{sign}{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}.{micros:06}"'
+
+
+_FIXED: dict[int, Callable[[bytes, int], str]] = {
+    INT: lambda data, at: str(_WHOLE.unpack_from(data, at)[0]),
+    UINT: lambda data, at: str(_NATURAL.unpack_from(data, at)[0]),
+    REAL: lambda data, at: real_text(_DOUBLE.unpack_from(data, at)[0]),
+    LITERAL: lambda data, at: LITERALS[data[at]],
+    _DATE: _date,
+    _DATETIME: _moment,
+    _TIMESTAMP: _moment,
+    _TIME: _time,
+}
+"""What all values of a kind take the same room for."""
+
+_FIXED_FOR_LOADING = _FIXED | {REAL: _real_with_point}

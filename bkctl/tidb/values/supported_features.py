@@ -1,0 +1,193 @@
+"""Decides whether bkctl understands a table's metadata well enough to export or restore the table.
+
+A newer TiDB can add a field or a version that changes what the stored rows mean. Such a table is
+refused by name. TiDB writes most fields for every table, so an unknown field counts only if it is
+set. The fields are those of TiDB's meta/model package.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.tidb.schema.ddl import create_statement
+from bkctl.tidb.schema.meta_reader import Document, TableInfo
+from bkctl.tidb.schema.table_info import Index, IndexColumn, Table, read_model
+from bkctl.tidb.values.encode_default import stored_default, with_read_time
+
+_HIDDEN_PREFIX = "_v$_"
+_REMEDY = "use a newer bkctl, or restore the entire backup into an empty cluster"
+
+
+class UnsupportedTableError(UsageError):
+    """A table that bkctl cannot export or restore; the message is the cause, without the name."""
+
+
+class _Layout(Struct, frozen=True):
+    """The known fields of one kind of object.
+
+    `limits` has the highest known value of each version or enumeration, and `children` has the
+    layouts of nested objects.
+    """
+
+    fields: str
+    limits: Mapping[str, int] = {}
+    children: Mapping[str, _Layout] = {}
+
+
+_COLUMN = _Layout(
+    """id name offset origin_default origin_default_bit default default_bit default_is_expr
+    generated_expr_string generated_stored dependences state comment hidden change_state_info
+    changing_type""",
+    {"version": 2},
+    {"type": _Layout("Tp Flag Flen Decimal Charset Collate Elems ElemsIsBinaryLit Array")},
+)
+_INDEX = _Layout(
+    """id idx_name tbl_name state backfill_state comment index_type is_unique is_primary
+    is_invisible is_global mv_index vector_index inverted_index full_text_index
+    condition_expr_string affect_column region_split_policy""",
+    {"global_index_version": 1},
+    {"idx_cols": _Layout("name offset length using_changing_type")},
+)
+_PARTITION = _Layout(
+    """type expr columns enable is_empty_columns adding_definitions dropping_definitions
+    new_partition_ids original_partition_ids_order states num ddl_action ddl_state new_table_id
+    ddl_type ddl_expr ddl_columns ddl_update_indexes ddl_changed_index""",
+    children={"definitions": _Layout("id name less_than in_values policy_ref_info comment")},
+)
+_TABLE = _Layout(
+    """id name charset collate state pk_is_handle is_common_handle comment auto_inc_id
+    auto_inc_id_extra auto_id_cache auto_rand_id max_col_id max_idx_id max_fk_id max_cst_id
+    update_timestamp old_schema_id ShardRowIDBits max_shard_row_id_bits auto_random_bits
+    auto_random_range_bits pre_split_regions compression Lock tiflash_replica cache_table_status
+    policy_ref_info stats_options exchange_partition_info revision affinity sequence_round""",
+    {"version": 5, "common_handle_version": 1, "temp_table_type": 1},
+    {
+        "cols": _COLUMN,
+        "index_info": _INDEX,
+        "partition": _PARTITION,
+        "constraint_info": _Layout(
+            "id constraint_name tbl_name constraint_cols enforced in_column expr_string state"
+        ),
+        "fk_info": _Layout(
+            "id fk_name ref_schema ref_table ref_cols cols state",
+            {"version": 1, "on_delete": 5, "on_update": 5},
+        ),
+        "ttl_info": _Layout("column interval_expr interval_time_unit enable job_interval"),
+        "view": _Layout(
+            "view_algorithm view_definer view_security view_select view_checkoption view_cols"
+        ),
+        "sequence": _Layout(
+            """sequence_start sequence_cache sequence_cycle sequence_min_value sequence_max_value
+            sequence_increment sequence_cache_value sequence_comment"""
+        ),
+    },
+)
+
+
+def read_known_model(document: Document) -> Table:
+    """Read a TableInfo; raise UnsupportedTableError if it is invalid or has an unknown feature."""
+    if unknown := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
+        raise UnsupportedTableError(
+            f"its metadata has {', '.join(unknown)}, which this version of bkctl does not know; "
+            f"{_REMEDY}"
+        )
+    try:
+        table = read_model(document, "")
+    except CorruptionError as e:
+        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
+    if problem := _find_inconsistency(table):
+        raise UnsupportedTableError(f"its metadata is inconsistent: {problem}; {_REMEDY}")
+    if broken := _find_broken_indexes(table):
+        return replace(table, index_info=[each for each in table.indexes if each not in broken])
+    return table
+
+
+def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], Document]) -> Table:
+    """Read a table that is to be recreated from its definition and rows.
+
+    Raise UnsupportedTableError if bkctl cannot write its CREATE statement, or the default values
+    of rows that are older than a column.
+    """
+    try:
+        if info.problem:
+            raise CorruptionError(info.problem)
+        document = read_document(info)
+    except CorruptionError as e:
+        raise UnsupportedTableError(f"its metadata cannot be read: {e}; {_REMEDY}") from None
+    table = read_known_model(document)
+    try:
+        create_statement(table.without_columnar_indexes(), "")
+    except UsageError as e:
+        raise UnsupportedTableError(f"it {e}; {_REMEDY}") from None
+    try:
+        for column in with_read_time(table, 0).columns:
+            if not column.is_virtual:
+                stored_default(column)
+    except UsageError as e:
+        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
+    return table
+
+
+def describe_omissions(document: Document) -> Iterator[str]:
+    """Yield a note for each part of a supported table that bkctl does not recreate."""
+    for index in _find_broken_indexes(read_model(document, "")):
+        yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
+    if _is_set(document.get("affinity")):
+        yield "the AFFINITY option is not set"
+    indexes = document.get("index_info")
+    if isinstance(indexes, list) and any(each.get("region_split_policy") for each in indexes):
+        yield "the Region split policies of its indexes are not set"
+
+
+def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) -> Iterator[str]:
+    known = layout.fields.split()
+    for name, value in document.items():
+        if name in layout.children:
+            for child in value if isinstance(value, list) else [value]:
+                if isinstance(child, dict):
+                    yield from _find_unknown(child, layout.children[name], f"{path}{name}.")
+        elif name in layout.limits:
+            if not isinstance(value, int) or not 0 <= value <= layout.limits[name]:
+                yield f"{path}{name} {value!a:.40}"
+        elif name not in known and _is_set(value):
+            yield f"the field {path + name!a}"
+
+
+def _is_set(value: object) -> bool:
+    """Return whether a JSON value differs from the zero value of its Go type."""
+    if isinstance(value, dict):
+        return any(map(_is_set, value.values()))
+    return bool(value)
+
+
+def _find_broken_indexes(table: Table) -> list[Index]:
+    """Return the indexes that refer to a missing column.
+
+    In TiDB 8.5, REMOVE PARTITIONING drops the hidden column of a global expression index, and a
+    column that is added later takes its offset.
+    """
+    columns = table.cols or []
+
+    def exists(part: IndexColumn) -> bool:
+        if not 0 <= part.offset < len(columns):
+            return False
+        found, name = columns[part.offset], part.name.folded
+        return found.hidden or found.name.folded == name or not name.startswith(_HIDDEN_PREFIX)
+
+    return [index for index in table.indexes if not all(map(exists, index.columns))]
+
+
+def _find_inconsistency(table: Table) -> str:
+    """Return why the rows of a table cannot be interpreted, or an empty string."""
+    if any(index.is_primary for index in _find_broken_indexes(table)):
+        return "the primary key refers to a column that does not exist"
+    needs_key = table.is_clustered or table.auto_random_bits
+    if needs_key and table.view is None and table.sequence is None and not table.primary_columns:
+        return "the clustered primary key has no columns"
+    if table.sequence is not None and not table.sequence.increment:
+        return "the sequence has the increment 0"
+    return ""

@@ -1,0 +1,88 @@
+"""Rows of one table, column by column, whatever holds a column's value.
+
+in the row           the value
+in the key alone     a column of a clustered primary key
+in neither           the row is older than the column: the default that it was added with
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from msgspec import Struct
+
+from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.tidb.row.cells import SLACK
+from bkctl.tidb.row.decode import StoredRows
+from bkctl.tidb.row.handles import Handles
+from bkctl.tidb.schema.table_info import Bits, Column, Table
+from bkctl.tidb.values.decode_column import BIT, texts
+from bkctl.tidb.values.encode_default import stored_default
+
+
+class ColumnCells(Struct, frozen=True):
+    """The values of a column, as `values` reads them; empty where they are NULL."""
+
+    values: ByteStrings
+    is_null: Mask
+
+
+def data_columns(table: Table) -> list[Column]:
+    """The columns that a table's rows can be written with: those that are not computed."""
+    return [each for each in table.columns if not each.hidden and not each.generated_expr_string]
+
+
+class TableRows:
+    """Some rows: `handles` are the ends of their keys, `rows` their values.
+
+    Raises DamagedRowError for what is no row of the table.
+    """
+
+    def __init__(self, table: Table, handles: ByteStrings, rows: ByteStrings) -> None:
+        self._rows, self._handles = StoredRows(rows), Handles(table, handles)
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def cells(self, column: Column) -> ColumnCells:
+        """One of the table's columns."""
+        cells = self._rows.cells(column.id)
+        if not cells.is_missing.any():
+            return ColumnCells(cells.values, cells.is_null)
+        others, is_null = self._handles.values(column), cells.is_null
+        if others is None:
+            default = stored_default(column)
+            if default is None:
+                return ColumnCells(cells.values, is_null | cells.is_missing)
+            stored = ByteStrings.of([default.format_2, bytes(SLACK)])
+            others = stored.take(np.zeros(len(is_null), np.int64))
+        return ColumnCells(_chosen(cells.is_missing, others, cells.values), is_null)
+
+
+def shown_rows(
+    table: Table, handles: ByteStrings, rows: ByteStrings
+) -> Iterator[dict[str, bytes | None]]:
+    """Each row by its columns' names, with the texts that SQL gives; None is NULL."""
+    found = TableRows(table, handles, rows)
+    columns: dict[str, list[bytes | None]] = {}
+    for column in data_columns(table):
+        cells = found.cells(column)
+        shown = texts(column, cells.values).tolist()
+        if column.type.kind == BIT:
+            shown = list(map(Bits, shown))
+        columns[column.name.text] = [
+            None if is_null else text
+            for text, is_null in zip(shown, cells.is_null.tolist(), strict=True)
+        ]
+    for row in range(len(rows)):
+        yield {name: values[row] for name, values in columns.items()}
+
+
+def _chosen(is_first: Mask, first: ByteStrings, second: ByteStrings) -> ByteStrings:
+    """The strings of the one where the mask is set, else of the other."""
+    if is_first.all():
+        return first
+    data = np.concatenate((second.data, first.data, np.zeros(SLACK, np.uint8)))
+    starts = np.where(is_first, first.starts + len(second.data), second.starts)
+    return ByteStrings(data, starts, np.where(is_first, first.lengths, second.lengths))
