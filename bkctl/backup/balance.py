@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange, to_raw_key
-from bkctl.store.manifest import LiveFile
+from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 
 MIN_PIECE_SIZE = 64 << 20

@@ -24,8 +24,8 @@ from bkctl.mvcc.keys import TS_SIZE, decode_ts
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.store.manifest import LiveFile
-from bkctl.store.source import Source
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import Source
 
 UNCHANGED = "unchanged since"
 """How the reason begins for which a range without changes is skipped."""

@@ -24,7 +24,7 @@ from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.keys import MAX_TS
 from bkctl.repository.archive.coverage import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.archive.through import Through
-from bkctl.store.last_write import state_of_files
+from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
 from bkctl.sst.write.writer import FinishedSst
-from bkctl.store.memory import MemoryFile
+from bkctl.store.datadir.memfd import MemoryFile
 
 _CHUNK = 1 << 20
 

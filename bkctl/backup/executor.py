@@ -15,7 +15,7 @@ from bkctl.cluster.raft.open_store import OpenStore
 from bkctl.cluster.stores import Stores
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 
 class Runner(Protocol):

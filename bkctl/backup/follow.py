@@ -22,7 +22,7 @@ from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, 
 from bkctl.repository.presence import find_lacking
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage
-from bkctl.store.ident import API_NAMES, API_V1, has_plain_keys
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
 
 class BackupIdentity(Struct, frozen=True):

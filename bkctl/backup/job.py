@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bkctl.repository.archive.replica import ReplicaNote
     from bkctl.repository.archive.report import StoreLineage
     from bkctl.storage.base import Storage
-    from bkctl.store.manifest import LiveFile
+    from bkctl.store.format.manifest import LiveFile
     from bkctl.store.titan.manifest import BlobFileMeta
 
 

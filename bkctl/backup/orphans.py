@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.read.reader import SstReader
-from bkctl.store.source import Source
+from bkctl.store.open_store import Source
 
 
 def refuse_forgotten_files(source: Source) -> None:

@@ -25,7 +25,7 @@ from bkctl.repository.archive.coverage import ALL_KEYS, Content, KeySet, Uncover
 from bkctl.repository.archive.meta import BackupMeta, RawRange
 from bkctl.repository.archive.names import default_backup_name
 from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report, StoreLineage
-from bkctl.store.source import Source
+from bkctl.store.open_store import Source
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 

@@ -25,7 +25,7 @@ from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.snapshot import BackupSnapshot
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 

@@ -19,8 +19,8 @@ from bkctl.errors import UsageError
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
 from bkctl.repository.archive.coverage import CoveredKeys, KeySet, UncoveredKeys
-from bkctl.store.families import BLOB_FAMILY
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.tablecodec import META, META_END
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.regions import ClusterRegions
     from bkctl.cluster.stores import Stores
     from bkctl.regions.region_map import Origin, RegionMap, Skipped
-    from bkctl.store.manifest import LiveFile
+    from bkctl.store.format.manifest import LiveFile
 
 
 class Regions(Struct, frozen=True):

@@ -5,7 +5,7 @@
     the store     has got nothing older since: no imports, no ranges that were dropped
                   and was not put back to an older copy of itself
 
-The last two are read off what the store was then (`bkctl.store.lineage`). All files of then have to
+The last two are read off what the store was then (`bkctl.store.format.version_state`). All files of then have to
 be there, as a compaction leaves no trace of deletes, and new ones to be few: they are looked at. A
 record that was written since and is of a time before does not fit, nor does a delete. What was the
 newest record then has to be there, with its sequence number.
@@ -28,18 +28,18 @@ from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
-from bkctl.store.lineage import FAMILY, Newest
-from bkctl.store.manifest import outline
-from bkctl.store.source import Source
-from bkctl.store.stretches import KIND_BITS
+from bkctl.store.format.manifest import outline
+from bkctl.store.format.version_state import FAMILY, Newest
+from bkctl.store.open_store import Source
+from bkctl.store.scan.decoded_blocks import KIND_BITS
 
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base
     from bkctl.cluster.stores import Stores
     from bkctl.codec.strings import U64
     from bkctl.sst.read.batch_decoder import Columns
-    from bkctl.store.lineage import Lineage, Span
-    from bkctl.store.manifest import LiveFile
+    from bkctl.store.format.manifest import LiveFile
+    from bkctl.store.format.version_state import Lineage, Span
 
 _FEW = 4  # new files are read if they are less than one in so many bytes
 _MOST_APART = 1000
@@ -150,8 +150,8 @@ def was_put_back(source: Source, then: Lineage) -> bool:
 def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
     """The records of a file, some at a time."""
     # They bring numpy, which is not wanted where there is no base.
-    from bkctl.store.stretches import records
-    from bkctl.store.tables import SstTable
+    from bkctl.store.scan.decoded_blocks import records
+    from bkctl.store.scan.table_cache import SstTable
 
     table = SstTable(source.open_live(file), file)
     try:

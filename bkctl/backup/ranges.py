@@ -28,8 +28,8 @@ from bkctl.mvcc.scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.chain_records import ChainRecords
 from bkctl.storage.base import Storage
-from bkctl.store.database import Database
-from bkctl.store.holders import holders_of
+from bkctl.store.db.database import Database
+from bkctl.store.db.range_files import holders_of
 
 # Garbage is taken out of some parts of a store and not of others: the past counts only so long.
 _MOST_CREDIT = 4

@@ -20,8 +20,8 @@ from bkctl.mvcc.content import ContentHash
 from bkctl.mvcc.raw import RawScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.chain_records import ChainRecords
-from bkctl.store.database import Database
-from bkctl.store.ident import has_plain_keys
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.db.database import Database
 
 PLAIN_FILE_SIZE = 16 << 20
 

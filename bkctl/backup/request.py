@@ -18,7 +18,7 @@ from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.repository.archive.names import check_new_name
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 

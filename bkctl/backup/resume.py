@@ -34,7 +34,7 @@ from bkctl.repository.archive.report import StoreLineage
 from bkctl.repository.holder import this_process
 from bkctl.repository.summary import Claim, parse_claim, settings_in
 from bkctl.storage.base import Storage, side_by_side
-from bkctl.store.source import Source
+from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft.replica_status import ReplicaStatus

@@ -24,9 +24,9 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.archive.coverage import KeyRange, KeySet, UncoveredKeys
-from bkctl.store.families import BLOB_FAMILY
-from bkctl.store.inspector import store_died
-from bkctl.store.source import Source
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.open_store import Source
+from bkctl.store.snapshot.probe_process import store_died
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from bkctl.mvcc.lost_keys import Interval
     from bkctl.mvcc.lost_values import LostValues
     from bkctl.regions.plan import BackupRange
-    from bkctl.store.salvage import LostKeys
+    from bkctl.store.snapshot.damaged_files import LostKeys
 
 SUFFIX = "-partial"
 """What the name of a backup ends with that lacks keys for damage."""
@@ -179,7 +179,7 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
 
 def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
     """Write down for workers of which data keys no records are to be read."""
-    from bkctl.store.hidden import HiddenKeys
+    from bkctl.store.scan.excluded_keys import HiddenKeys
 
     return source.add_file("hidden", HiddenKeys(lost, scope.families).write())
 

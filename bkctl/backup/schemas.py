@@ -29,7 +29,7 @@ from bkctl.repository.archive.tables import (
     MetaWriter,
     TableNotes,
 )
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore
 from bkctl.tidb.schema.ddl import quoted

@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from bkctl.process import heartbeat
 from bkctl.repository.archive.names import CHECKPOINT_FOLDER
-from bkctl.store.ident import API_V1
-from bkctl.store.open_view import open_database
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.store.db.open_database import open_database
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from bkctl.repository.archive.meta import BackupFile
     from bkctl.sst.write.writer import Compression
     from bkctl.storage.url import StorageSpec
-    from bkctl.store.database import Database
+    from bkctl.store.db.database import Database
 
 DEFAULT_SST_MAX_SIZE = 144 << 20
 
@@ -84,7 +84,7 @@ class BackupTask(Struct, frozen=True):
     `api_version` tells how raw pairs are laid out. Finished ranges are recorded in `records`, a
     folder of the backup's. `writer` is in the names of files, so that those of several machines
     differ. With `by_table` each file holds rows of one table, or one index of it, as br wants it.
-    `hidden` has the keys whose records are passed over (`bkctl.store.hidden`). `base` names the
+    `hidden` has the keys whose records are passed over (`bkctl.store.scan.excluded_keys`). `base` names the
     backups, oldest first, that ranges are compared with. `has_free_core` is whether the workers
     leave one.
     """
@@ -160,7 +160,7 @@ class BackupTask(Struct, frozen=True):
         database = open_database(self.views[view].db_dir, self.views[view].source)
         database.reused_codec = self.reused_codec
         if self.hidden is not None:
-            from bkctl.store.hidden import HiddenKeys
+            from bkctl.store.scan.excluded_keys import HiddenKeys
 
             database.hidden = HiddenKeys.read(self.hidden)
         return database

@@ -38,8 +38,8 @@ from bkctl.repository.archive.meta import BackupFile
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics
 from bkctl.storage.url import open_storage, writer_bucket
-from bkctl.store.database import Database
-from bkctl.store.open_view import open_database
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
 
 _REPORT_SECONDS = 0.2
 _MAX_VIEWS = 2

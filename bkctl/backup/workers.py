@@ -18,7 +18,7 @@ from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest
 from bkctl.regions.plan import BackupRange
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 
 def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from bkctl.cluster.choice import Choice, choose
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.errors import UsageError
-from bkctl.store.ident import StoreIdent
+from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Candidate(Protocol):

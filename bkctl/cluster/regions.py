@@ -16,7 +16,7 @@ from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped
-from bkctl.store.ident import StoreIdent
+from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class RecordSource(Protocol):

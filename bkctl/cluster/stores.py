@@ -21,9 +21,9 @@ from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.errors import SourceError, UsageError
-from bkctl.store.ident import StoreIdent
-from bkctl.store.raft_log_mode import RaftLogMode
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.open_store import SourceOptions
 
 _ATTEMPTS = 3
 

@@ -36,7 +36,7 @@ from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
-    from bkctl.store.source import SourceOptions
+    from bkctl.store.open_store import SourceOptions
 
 
 class Following(OptionGroup, frozen=True):
@@ -279,7 +279,7 @@ class BackupOptions(OptionGroup, frozen=True):
 
     def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
         """As it was asked for, or else of stores that nobody uses: nobody else will."""
-        from bkctl.store.layout import is_in_use
+        from bkctl.store.datadir.layout import is_in_use
 
         if self.locks.resolve_locks is not None:
             return self.locks.resolve_locks

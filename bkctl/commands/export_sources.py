@@ -77,7 +77,7 @@ def stores_to_read(
     from bkctl.backup.scope import Scope
     from bkctl.restore.export.place import folder_of
     from bkctl.restore.export.request import PIECE_SIZE
-    from bkctl.store.layout import is_in_use
+    from bkctl.store.datadir.layout import is_in_use
 
     first, *others = access.openings(
         [*db, *(more or ())], api_version=raw.api_number, store_id=store_id

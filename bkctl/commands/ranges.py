@@ -28,7 +28,7 @@ from bkctl.commands.store_options import Dbs, More, SourceAccess, check_region_m
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 from bkctl.ui import log, naming
 from bkctl.ui.output import OutputRows
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
     from bkctl.repository.archive.coverage import KeySet
-    from bkctl.store.source import SourceOptions
+    from bkctl.store.open_store import SourceOptions
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.raft.replica_status import ReplicaStatus
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import RegionMap, Skipped
-    from bkctl.store.source import Source, SourceOptions
+    from bkctl.store.open_store import Source, SourceOptions
     from bkctl.ui.tables import MapProblem
 
 HELP = """\

@@ -13,11 +13,11 @@ import typer
 from bkctl.commands.grouping import COMPARED, OptionGroup
 from bkctl.commands.options import WorkDir, notify, option
 from bkctl.errors import UsageError
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui import log
 
 if TYPE_CHECKING:
-    from bkctl.store.source import SourceOptions
+    from bkctl.store.open_store import SourceOptions
 
 
 class Recovery(str, Enum):
@@ -88,7 +88,7 @@ class SourceAccess(OptionGroup, frozen=True):
 
         Texts may be patterns.
         """
-        from bkctl.store.source import SourceOptions
+        from bkctl.store.open_store import SourceOptions
 
         paths = [path for each in stores or () for path in _matches(name, each)]
         paths = [store for path in paths for store in _stores_at(name, path)]
@@ -140,7 +140,7 @@ def check_region_map(choice: str) -> None:
 
 def _stores_at(name: str, path: Path) -> list[Path]:
     """The path, or the stores in it, if it is a folder of such."""
-    from bkctl.store.layout import stores_in
+    from bkctl.store.datadir.layout import stores_in
 
     if not (found := stores_in(path)):
         return [path]

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from bkctl.maintain.verify.subset import Subset
     from bkctl.maintain.verify.tally import Since
     from bkctl.maintain.verify.verify import Verification
-    from bkctl.store.source import SourceOptions
+    from bkctl.store.open_store import SourceOptions
     from bkctl.ui.output import Page
 
 HELP = """\

@@ -12,7 +12,7 @@ from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_ahead, parse_timesta
 from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import FromClock, option, parse_ts
 from bkctl.errors import UsageError
-from bkctl.store.last_write import last_write
+from bkctl.store.datadir.last_write import last_write
 from bkctl.ui import log
 
 

@@ -31,7 +31,7 @@ from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.mvcc.keys import MAX_TS, TS_SIZE, decode_data_key
 from bkctl.mvcc.raw import RawLayout, Tails, account_raw
 from bkctl.mvcc.write import DELETE, PUT, parse_write
-from bkctl.store.ident import API_V1, API_V2
+from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 MAX_PROBLEMS = 1000
 

@@ -21,7 +21,7 @@ from bkctl.mvcc.picker import DecidedKeys
 from bkctl.mvcc.raw import RawLayout, RawScanner
 from bkctl.mvcc.scan import EntryScanner
 from bkctl.mvcc.write import DELETE, PUT
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 
 _ANY_TIME = 1
 

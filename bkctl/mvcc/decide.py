@@ -33,7 +33,7 @@ from bkctl.mvcc.keys import (
 from bkctl.mvcc.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.presume import End, Home, presume_end
 from bkctl.mvcc.write import ROLLBACK, parse_write
-from bkctl.store.scan import RecordReader, RecordScan
+from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
 
 _BATCH = 256
 _TAKEN = 4096

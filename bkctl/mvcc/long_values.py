@@ -17,8 +17,8 @@ from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries import EntrySegment
 from bkctl.mvcc.keys import about
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
+from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 
 _BARREN_CHUNKS = 2

@@ -25,10 +25,10 @@ from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE, decode_data_key, encode_ts
 from bkctl.mvcc.lock import PUT, parse_lock
 from bkctl.mvcc.lost_keys import Interval
 from bkctl.mvcc.scan import EntryScanner
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.database import Database
-from bkctl.store.families import BLOB_FAMILY
-from bkctl.store.open_view import open_database
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 
 _BATCH = 1024

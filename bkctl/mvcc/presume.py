@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from bkctl.mvcc.keys import TS_SIZE, versioned_key
 from bkctl.mvcc.lock import PESSIMISTIC, Lock, parse_lock
-from bkctl.store.scan import RecordReader
+from bkctl.store.scan.rocksdb_scan import RecordReader
 
 Home = Callable[[bytes], RecordReader | None]
 """The store whose replica counts for a raw user key; None if none is known to have all of it."""

@@ -23,8 +23,8 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.batch import VersionKeys
 from bkctl.mvcc.keys import TS_SIZE, about
-from bkctl.store.database import Database
-from bkctl.store.ident import API_NAMES, API_V1TTL, API_V2, expired_by
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1TTL, API_V2, expired_by
+from bkctl.store.db.database import Database
 
 _EXPIRY_SIZE = 8
 _HAS_EXPIRY, _IS_DELETED = 1, 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.store.ident import API_NAMES, API_V1, API_V1TTL
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL
 
 _EXPIRY_SIZE = 8
 _HAS_EXPIRY, _IS_DELETED = 1, 2

@@ -21,7 +21,7 @@ from bkctl.mvcc.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.long_values import LongValues
 from bkctl.mvcc.picker import Picker
 from bkctl.sst.read.key_expansion import Suffixes
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 
 _LOCKS_AT_A_TIME = 1024
 # Between batches a scan can be stopped, and tells how far it is.

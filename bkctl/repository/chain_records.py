@@ -29,10 +29,10 @@ from bkctl.repository.contents import family_of_file
 from bkctl.repository.coverage import ChainLink, chain_coverage, link_of
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import read_many
-from bkctl.store.manifest import LiveFile
-from bkctl.store.merge import SCAN_CHUNK, MergedScan
-from bkctl.store.tables import SortedRun, Tables
-from bkctl.store.view_files import ViewFiles
+from bkctl.store.datadir.snapshot_files import ViewFiles
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
+from bkctl.store.scan.table_cache import SortedRun, Tables
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -36,7 +36,7 @@ from bkctl.repository.archive.through import NOT_COMPLETE, Through, told_through
 from bkctl.repository.catalog import open_backup
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage, read_many
-from bkctl.store.ident import API_V2
+from bkctl.store.datadir.store_ident import API_V2
 
 _OWN_WRITER = "bkctl "
 _KEYSPACE_SIZE = 4

@@ -46,7 +46,7 @@ from bkctl.repository.log_backup import read_log_range
 from bkctl.repository.running import is_running
 from bkctl.repository.scope import BackupScope
 from bkctl.storage.base import Storage
-from bkctl.store.ident import API_V1, API_V1TTL
+from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 _LARGE_META = 1 << 20
 _reading_large = threading.Lock()

@@ -24,7 +24,7 @@ from bkctl.process.pool import Emitted, JobLost, WorkerPool
 from bkctl.process.shortage import what_failed
 from bkctl.sst.check.validation import check_sound
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.builder import NamedFile, StoreBuilder
+from bkctl.store.build.create_process import NamedFile, StoreBuilder
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -38,7 +38,7 @@ from bkctl.restore.table_sizes import KnownSizes, TableSize
 from bkctl.restore.target_cluster import Layout, Reader, borders_of, check_layout
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
-from bkctl.store.ident import API_V1, API_V2
+from bkctl.store.datadir.store_ident import API_V1, API_V2
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import MovedPart, indexes_to_rebuild, moved_parts
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName

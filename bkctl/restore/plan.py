@@ -27,7 +27,7 @@ from bkctl.repository.coverage import ChainLink, Hole, chain_coverage, link_of
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
-from bkctl.store.ident import has_plain_keys
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 

@@ -19,7 +19,7 @@ from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.catalog import open_backup
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
-from bkctl.store.ident import API_NAMES, API_V1, API_V2
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tikv.api_version import api_version_of
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.reading import Pairs, pairs_at, raw_pairs

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from bkctl.codec.proto import kvrpcpb_pb2
-from bkctl.store.ident import API_V1, API_V1TTL, API_V2
+from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 

@@ -4,7 +4,7 @@ import pytest
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.repository.archive.layout import layout_of, reader_of
-from bkctl.store.ident import API_V1, API_V2
+from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.report import Report
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 
 class Quiet:

@@ -19,9 +19,9 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, whole_key_space
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.store.database import Database
-from bkctl.store.manifest import LiveFile
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import backup
 from tests.histories import histories, windows

@@ -30,7 +30,7 @@ from bkctl.repository.archive.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import RestoreResult, restore
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, request, whole
 from tests.kept_open import KeptOpen

@@ -28,8 +28,8 @@ from bkctl.restore.restore import restore
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.store.database import Database
-from bkctl.store.source import SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import SourceOptions
 from examples.make_store import END_TS, MID_TS, Made, make_store, region_map_of
 from tests.backup.helpers import Quiet, backup, regions_from, request
 from tests.storage.clouds import Endpoints, url_of

@@ -17,7 +17,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.format.footer import is_magic
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, files_of, request, whole
 from tests.commands.console import bkctl

@@ -13,7 +13,7 @@ from bkctl.backup.joining import MAX_JOINED_SIZE, as_one, join, members_of
 from bkctl.backup.spans import count_whole, covers, left_of, span_of
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.store.manifest import LiveFile
+from bkctl.store.format.manifest import LiveFile
 
 
 def key(number: int) -> bytes:

@@ -13,7 +13,7 @@ from bkctl.backup.wait import Timeout
 from bkctl.commands.region_options import load_region_map
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, Skipped
-from bkctl.store.source import Source
+from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, files_of, request
 

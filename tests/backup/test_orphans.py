@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.codec.log import TornTailError
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.store.manifest import read_manifest
+from bkctl.store.format.manifest import read_manifest
 from tests.backup.helpers import backup
 from tests.backup.test_backup import copy
 from tests.oracles import read_oracle, require_shared

@@ -25,8 +25,8 @@ from bkctl.repository.reading import KeyState, open_chain
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.store.ident import API_V1, API_V1TTL
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, cut_short, files_of
 from tests.merge.chains import merged, report_of, sums

@@ -19,8 +19,8 @@ from bkctl.repository.archive.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage
-from bkctl.store.ident import API_V2
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.store_ident import API_V2
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, whole
 from tests.merge.chains import merged, report_of, sums

@@ -13,7 +13,7 @@ from bkctl.backup.backup import take_backup
 from bkctl.codec.memcomparable import encode
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.report import Report
-from bkctl.store.manifest import read_manifest
+from bkctl.store.format.manifest import read_manifest
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, request
 from tests.backup.layered import LayeredStore

@@ -21,8 +21,8 @@ from bkctl.mvcc.scan import EntryScanner
 from bkctl.repository.archive.checkpoint import read_checkpoints
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, files_of, request
 from tests.forked import started

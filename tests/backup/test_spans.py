@@ -24,7 +24,7 @@ from bkctl.repository.archive.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage
-from bkctl.store.manifest import LiveFile
+from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
 from tests.backup.helpers import Quiet, backup, cut_short, files_of, whole
 from tests.oracles import OracleLine, read_oracle, require_shared

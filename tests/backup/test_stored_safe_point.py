@@ -9,7 +9,7 @@ import pytest
 from bkctl.backup.stored_safe_point import parse_time, stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import parse_timestamp
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS

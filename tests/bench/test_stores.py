@@ -25,7 +25,7 @@ from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import RegionMap
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
 from tests.commands.console import bkctl
 from tests.soak import some
 

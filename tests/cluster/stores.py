@@ -24,8 +24,8 @@ from bkctl.cluster.raft.locate import EnginePlace
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.store.ident import StoreIdent
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import StoreIdent
 from tests.cluster.machine import Replica, Store
 from tests.raft.writer import Batch, FileWriter
 

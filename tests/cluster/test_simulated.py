@@ -17,8 +17,8 @@ from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import LocalStores
 from bkctl.codec.memcomparable import decode
 from bkctl.regions.region_map import whole_key_space
-from bkctl.store.database import Database
-from bkctl.store.source import SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import SourceOptions
 from tests.backup.helpers import backup
 from tests.backup.test_coverage import held, restored
 from tests.cluster.judge import Taken, judge

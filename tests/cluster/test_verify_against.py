@@ -17,7 +17,7 @@ from bkctl.maintain.verify.verify import Verification, Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from tests.backup.helpers import Quiet, backup
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_simulated import play

@@ -7,7 +7,7 @@ import inspect
 from bkctl.commands.backup_options import BackupOptions
 from bkctl.commands.grouping import flattened
 from bkctl.commands.store_options import Recovery, SourceAccess
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 
 def test_options_come_back_in_their_groups() -> None:

@@ -10,8 +10,8 @@ import pytest
 from bkctl.codec.tso import compose
 from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.mvcc.scan import EntryScanner
-from bkctl.store.database import Database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.commands.console import bkctl
 from tests.model import Entry, History

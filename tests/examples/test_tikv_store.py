@@ -19,7 +19,7 @@ from bkctl.errors import UsageError
 from bkctl.mvcc.lock import parse_lock
 from bkctl.regions import pd
 from bkctl.regions.local_state import load_regions
-from bkctl.store.ident import StoreIdent, parse_store_ident
+from bkctl.store.datadir.store_ident import StoreIdent, parse_store_ident
 from examples.tikv_store import CLUSTER_ID, FAMILIES, TikvStore
 from tests.examples.stores import Records, history_of, raw_key_of, read_family, split_key
 from tests.histories import histories

@@ -21,7 +21,7 @@ from bkctl.backup.workers import backup_workers
 from bkctl.commands.region_options import load_region_map
 from bkctl.process.events import Listener
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.executor.machines import dask_cluster
 

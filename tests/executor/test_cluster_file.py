@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.backup.distributed.cluster_file import read_cluster
 from bkctl.errors import UsageError
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 GOOD = """
 [stores]

@@ -29,7 +29,7 @@ from bkctl.errors import UsageError
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.report import Report
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet
 from tests.commands.console import Outcome, bkctl

@@ -22,7 +22,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.archive.names import MAX_WRITER, backup_file_name
 from bkctl.repository.contents import parse_origin
-from bkctl.store.ident import StoreIdent
+from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Losing:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.store import layout
+from bkctl.store.datadir import layout
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop

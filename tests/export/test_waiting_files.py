@@ -13,7 +13,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.restore.export.files import OutputFile, ParquetFile, TextFile
 from bkctl.restore.export.pairs import ExportKeyFormat, pairs_table, raw_pairs
 from bkctl.restore.export.text_files import CsvRows
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 
 SECRET = b"nobody may read this" * 100
 TABLE = pairs_table(ExportKeyFormat.ESCAPED, is_raw=True, api_version=API_V1)

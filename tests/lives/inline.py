@@ -29,7 +29,8 @@ from bkctl.process.threads import Threads
 from bkctl.repository import summary
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.names import META_NAME, REPORT_NAME
-from bkctl.store import holders, view
+from bkctl.store.db import range_files as holders
+from bkctl.store.snapshot import snapshot as view
 
 IN_USE: set[Path] = set()
 """Databases that this process has open, and that count as those of a running TiKV."""

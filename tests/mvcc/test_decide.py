@@ -16,8 +16,8 @@ from bkctl.mvcc.decide import LockDecider
 from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, split_versioned
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.mvcc.scan import EntryScanner
-from bkctl.store.database import Database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
 from tests.histories import histories
 from tests.model import MAX_TS, SHORT_VALUE_MAX, HeldLock, History, Version

@@ -8,9 +8,9 @@ import pytest
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc import long_values
-from bkctl.store import column_scan
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.scan import batch_scan as column_scan
+from bkctl.store.scan.batch_scan import ColumnScan
 from examples.tikv_store import TikvStore
 from tests.model import History
 from tests.mvcc.test_scan import scan

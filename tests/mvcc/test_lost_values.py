@@ -9,9 +9,9 @@ import pytest
 from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.lost_values import LostValues, find_lost_values
-from bkctl.store.database import Database
-from bkctl.store.layout import locate
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import locate
+from bkctl.store.db.database import Database
+from bkctl.store.snapshot.snapshot import PinnedView
 from tests.titan.titan_store import TitanStore
 
 

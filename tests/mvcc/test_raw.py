@@ -14,8 +14,8 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.keys import MAX_TS
 from bkctl.mvcc.raw import RawLayout, RawScanner, account_raw
-from bkctl.store.database import Database
-from bkctl.store.ident import API_V1TTL, API_V2
+from bkctl.store.datadir.store_ident import API_V1TTL, API_V2
+from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
 
 NOW = 1_800_000_000

@@ -19,10 +19,10 @@ from bkctl.mvcc.scan import EntryScanner
 from bkctl.mvcc.write import PUT, parse_write
 from bkctl.process import heartbeat
 from bkctl.process.shared import Heartbeats
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.database import Database
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 from examples.tikv_store import TikvStore
 from tests.histories import histories

@@ -12,7 +12,7 @@ from bkctl.cluster.raft.applying import _PASSES
 from bkctl.cluster.raft.replicas import Replicas
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from tests.raft.apply_model import Command, Peer, Region, encode
 
 

@@ -13,8 +13,8 @@ from bkctl.cluster.raft.locate import find_raft_log
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
 from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.store.raft_log_mode import RaftLogMode
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.open_store import SourceOptions
 from tests.raft.apply_cluster import Cluster
 from tests.raft.apply_local import STATES, Local, open_kv
 from tests.raft.apply_model import FAMILIES, OWN, Region, Store
@@ -146,7 +146,7 @@ def test_a_source_shows_what_the_model_has(tmp_path: Path, mode: str) -> None:
 
 
 def _view(source: RaftSource) -> dict[str, dict[bytes, bytes]]:
-    from bkctl.store.database import Database
+    from bkctl.store.db.database import Database
 
     database = Database(source.db_dir, source.path)
     try:

@@ -15,11 +15,11 @@ from bkctl.cluster.raft.rocks_kv import RocksKv
 from bkctl.cluster.stores import open_source
 from bkctl.errors import CorruptionError
 from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.store.encrypted_view import EncryptedView
-from bkctl.store.layout import locate
-from bkctl.store.open_view import open_database
-from bkctl.store.source import SourceOptions
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import locate
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import SourceOptions
+from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
+from bkctl.store.snapshot.snapshot import PinnedView
 from tests.commands.console import bkctl
 from tests.real.stores import truth, unpack
 from tests.store.at_rest import EncryptedStore, encrypt_store

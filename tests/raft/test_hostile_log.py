@@ -15,8 +15,8 @@ from bkctl.cluster.raft.locate import EnginePlace
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.source import RaftSource
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
-from bkctl.store.raft_log_mode import RaftLogMode
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.open_store import SourceOptions
 from tests.commands.console import bkctl
 from tests.raft.apply_local import open_kv
 from tests.raft.apply_model import Command, Region, encode

@@ -14,10 +14,10 @@ from bkctl.cluster.raft.locate import EnginePlace, find_raft_log
 from bkctl.cluster.raft.log import RaftLog
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
-from bkctl.store.database import Database
-from bkctl.store.flush import flush_logs
-from bkctl.store.layout import StoreLayout
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.db.database import Database
+from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.wal_replay import flush_logs
 from tests.raft.plain import read_log
 from tests.raft.writer import Batch, FileWriter
 from tests.real.conftest import Unpacked

@@ -12,7 +12,7 @@ from rocksdict import Options, Rdict
 from bkctl.cluster.raft.log import RaftLog, StoreKey
 from bkctl.cluster.raft.rocksdb import PinnedRaftRocks
 from bkctl.errors import CorruptionError
-from bkctl.store.layout import locate
+from bkctl.store.datadir.layout import locate
 from tests.raft.logs import data, indexes, state
 from tests.raft.writer import entry
 

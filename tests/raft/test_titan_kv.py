@@ -8,9 +8,9 @@ import pytest
 
 from bkctl.cluster.raft.rocks_kv import RocksKv
 from bkctl.mvcc.keys import versioned_key
-from bkctl.store.database import Database
-from bkctl.store.layout import locate
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import locate
+from bkctl.store.db.database import Database
+from bkctl.store.snapshot.snapshot import PinnedView
 from tests.titan.titan_store import TitanStore
 
 

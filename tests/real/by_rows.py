@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from bkctl.store import column_scan
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.stretches import UnreadableError
+from bkctl.store.scan import batch_scan as column_scan
+from bkctl.store.scan.batch_scan import ColumnScan
+from bkctl.store.scan.decoded_blocks import UnreadableError
 from tests.lives.inline import inline
 
 

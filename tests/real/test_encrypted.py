@@ -22,10 +22,10 @@ from bkctl.commands.region_options import load_region_map
 from bkctl.errors import BkctlError
 from bkctl.mvcc.keys import versioned_key
 from bkctl.sst.write.writer import Compression
-from bkctl.store.database import Database
-from bkctl.store.encrypted_database import EncryptedDatabase
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.db.encrypted_database import EncryptedDatabase
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
 from tests.backup.helpers import Quiet, request
 from tests.commands.console import Outcome, bkctl
 from tests.forked import started

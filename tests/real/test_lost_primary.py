@@ -10,7 +10,7 @@ from rocksdict import AccessType, BlockBasedOptions, Options, Rdict
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.keys import split_versioned
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.store.manifest import read_manifest
+from bkctl.store.format.manifest import read_manifest
 from tests.commands.console import bkctl
 from tests.real.stores import unpack
 from tests.soak import some

@@ -15,8 +15,8 @@ import pytest
 from bkctl.cluster.stores import open_source
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.errors import BkctlError
-from bkctl.store.database import Database
-from bkctl.store.source import SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import SourceOptions
 from tests.commands.console import bkctl
 from tests.raft.plain import read_log
 from tests.real.stores import acked_writes, truth, unpack

@@ -22,7 +22,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
-from bkctl.store.inspector import Inspector
+from bkctl.store.snapshot.probe_process import Inspector
 from tests.sst.mutations import mutated, sound_files
 from tests.sst.table_builder import BytesReader
 

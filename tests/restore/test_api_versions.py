@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.memcomparable import encode
-from bkctl.store.ident import API_NAMES, API_V1, API_V1TTL, API_V2
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.raw_writes import RawChange, write_raw
 from bkctl.tikv.tikv import StoreClient

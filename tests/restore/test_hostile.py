@@ -14,7 +14,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.check.validation import check_sound
 from bkctl.storage.url import parse_storage
-from bkctl.store.builder import NamedFile, StoreBuilder
+from bkctl.store.build.create_process import NamedFile, StoreBuilder
 from tests.commands.console import process
 from tests.oracles import ROOT
 from tests.restore.fuzz import make_backup

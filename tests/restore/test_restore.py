@@ -23,7 +23,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import RestoreResult, plan_restore, restore
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 from examples.make_store import END_TS
 from tests.backup.helpers import backup, regions_from
 from tests.conftest import SampleStore

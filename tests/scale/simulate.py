@@ -51,7 +51,7 @@ from bkctl.repository.archive.names import (
 from bkctl.repository.archive.replica import ReplicaNote
 from bkctl.repository.archive.report import RangeCounts, Report
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 _ROWS = 40_000
 _TABLE_REGIONS = 1000

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.store import memory
+from bkctl.store.datadir import memfd as memory
 from tests.store.encrypted import (
     fill,
 )

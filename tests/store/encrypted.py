@@ -8,9 +8,9 @@ from typing import Any
 
 from rocksdict import Options, Rdict
 
-from bkctl.store.database import Database
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
 from tests.store.at_rest import EncryptedStore
 
 FAMILIES = ("default", "lock", "write")

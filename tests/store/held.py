@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.store.database import Database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import Source, SourceOptions
 from tests.store.logged import FAMILIES, State
 
 

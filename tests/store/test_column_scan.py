@@ -22,8 +22,9 @@ from rocksdict import (
 )
 
 from bkctl.errors import CorruptionError
-from bkctl.store import column_scan, merge
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
+from bkctl.store.scan import batch_scan as column_scan
+from bkctl.store.scan import merging_scan as merge
 from tests.soak import rounds
 
 Pairs = list[tuple[bytes, bytes]]

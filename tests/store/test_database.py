@@ -8,7 +8,7 @@ import pytest
 from rocksdict import Options, Rdict
 
 from bkctl.errors import CorruptionError
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 
 
 def make(path: Path) -> Path:

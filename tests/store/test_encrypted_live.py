@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from bkctl.store.atrest.dictionary import AtRest
-from bkctl.store.source import SourceOptions
+from bkctl.store.encryption.dictionary import AtRest
+from bkctl.store.open_store import SourceOptions
 from tests.soak import some
 from tests.store.at_rest import INSERT, EncryptedStore, encrypt_store, record
 from tests.store.encrypted import (

@@ -12,11 +12,14 @@ import pytest
 import rocksdict
 
 from bkctl.errors import StorageError
-from bkctl.store import encrypted_view, flush, memory, memory_scan
-from bkctl.store.encrypted_database import EncryptedDatabase
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
-from bkctl.store.tables import Tables
+from bkctl.store.datadir import memfd as memory
+from bkctl.store.db import encrypted_fallback_scan as memory_scan
+from bkctl.store.db.encrypted_database import EncryptedDatabase
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.scan.table_cache import Tables
+from bkctl.store.snapshot import encrypted_snapshot as encrypted_view
+from bkctl.store.snapshot import wal_replay as flush
 from tests.commands.test_kill import wait_until_gone
 from tests.store.at_rest import encrypt_store
 from tests.store.encrypted import (
@@ -188,7 +191,7 @@ KILLED = """
 import os, signal, sys
 from pathlib import Path
 from bkctl.store import flush, memory
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
 
 replay = flush.LogFlusher.flush
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.store.encrypted_database import EncryptedDatabase
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.encrypted_database import EncryptedDatabase
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
 from tests.soak import rounds
 from tests.store.at_rest import METHODS, EncryptedStore, encrypt_store
 from tests.store.encrypted import (

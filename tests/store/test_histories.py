@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.store.flush import flush_here
-from bkctl.store.layout import locate
-from bkctl.store.manifest import read_manifest
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import locate
+from bkctl.store.format.manifest import read_manifest
+from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.wal_replay import flush_here
 from tests.soak import rounds
 from tests.store.held import in_view
 from tests.store.histories import History, content, live, opened

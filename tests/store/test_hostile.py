@@ -8,7 +8,7 @@ import pytest
 from rocksdict import DBCompressionType, Options, Rdict
 
 from bkctl.errors import CorruptionError
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.open_store import Source, SourceOptions
 from tests.commands.console import bkctl
 from tests.sst.mutations import with_wild_restart
 

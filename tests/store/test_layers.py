@@ -10,7 +10,7 @@ import pytest
 from bkctl.errors import CorruptionError
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.store.layers import LayeredStore, LayerFile, build_layers
+from bkctl.store.build.layered_store import LayeredStore, LayerFile, build_layers
 from tests.soak import some
 
 KEYS = [b"z%04d" % number for number in range(1000)]

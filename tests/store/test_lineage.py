@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from bkctl.mvcc.keys import versioned_key
 from bkctl.repository.archive.report import Report, StoreLineage
-from bkctl.store.lineage import Lineage, Span
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.format.version_state import Lineage, Span
+from bkctl.store.open_store import Source, SourceOptions
 from tests.backup.nights import Nights, at
 from tests.soak import rounds
 

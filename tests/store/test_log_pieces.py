@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.store.encrypted_writer import log_pieces
-from bkctl.store.flush import flush_logs
-from bkctl.store.manifest import ColumnFamily, ManifestState, read_manifest
+from bkctl.store.format.manifest import ColumnFamily, ManifestState, read_manifest
+from bkctl.store.snapshot.encrypted_writer import log_pieces
+from bkctl.store.snapshot.wal_replay import flush_logs
 
 STATE = ManifestState(
     live_files=(),

@@ -13,9 +13,9 @@ from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, Sst
 
 from bkctl.codec.log import BLOCK_SIZE
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.store.database import Database
-from bkctl.store.source import Source, SourceOptions
-from bkctl.store.wal import read_wal
+from bkctl.store.db.database import Database
+from bkctl.store.format.wal_reader import read_wal
+from bkctl.store.open_store import Source, SourceOptions
 from tests.soak import rounds
 from tests.store.held import held
 from tests.store.logged import LoggedStore, make_logged_store, open_tuned

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 from tests.soak import rounds
 from tests.store.test_column_scan import Store, by_rocksdb, delete_a_range, opened
 

@@ -13,7 +13,7 @@ from rocksdict import AccessType, Options, Rdict
 from bkctl.codec.log import BLOCK_SIZE, TornTailError, blocks_of, read_blocks
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.manifest import ManifestState, read_manifest
+from bkctl.store.format.manifest import ManifestState, read_manifest
 
 
 def make_store(path: Path, flushes: int = 3) -> Path:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from bkctl.codec.strings import ByteStrings
 from bkctl.sst.read.batch_decoder import Columns, decode_blocks
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
-from bkctl.store.merge import merge
+from bkctl.store.scan.merging_scan import merge
 from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal
 

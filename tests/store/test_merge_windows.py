@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.store import cursor, merge
-from bkctl.store.manifest import LiveFile
-from bkctl.store.merge import MergedScan
-from bkctl.store.tables import Tables
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.scan import merging_scan as merge
+from bkctl.store.scan import run_cursor as cursor
+from bkctl.store.scan.merging_scan import MergedScan
+from bkctl.store.scan.table_cache import Tables
 from tests.soak import rounds
 from tests.sst.table_builder import TableBuilder, encode_block, internal, varints
 

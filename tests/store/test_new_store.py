@@ -12,8 +12,8 @@ from rocksdict import Rdict
 
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.store.new_store import TIKV_FAMILIES, NewStore
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.build.create import TIKV_FAMILIES, NewStore
+from bkctl.store.open_store import Source, SourceOptions
 from tests.oracles import require_tool
 
 KEYS = [b"z%04d" % number for number in range(1000)]

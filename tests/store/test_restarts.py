@@ -21,8 +21,8 @@ from rocksdict import (
 
 from bkctl.codec.log import blocks_of, read_records, write_records
 from bkctl.errors import CorruptionError
-from bkctl.store.manifest import read_manifest
-from bkctl.store.wal import read_batches, read_wal
+from bkctl.store.format.manifest import read_manifest
+from bkctl.store.format.wal_reader import read_batches, read_wal
 from tests.store.held import held
 from tests.store.logged import FAMILIES, State
 

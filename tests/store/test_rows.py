@@ -11,10 +11,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
-from bkctl.store import row_scan
-from bkctl.store.database import Database
-from bkctl.store.row_scan import RowScan
-from bkctl.store.stretches import UnreadableError
+from bkctl.store.db.database import Database
+from bkctl.store.scan import record_scan as row_scan
+from bkctl.store.scan.decoded_blocks import UnreadableError
+from bkctl.store.scan.record_scan import RowScan
 from tests.soak import rounds
 from tests.store.test_column_scan import (
     Pairs,

@@ -9,8 +9,8 @@ import pytest
 
 from bkctl.errors import StorageError
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.manifest import LiveFile
-from bkctl.store.salvage import heal
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.snapshot.damaged_files import heal
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 

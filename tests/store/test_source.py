@@ -17,8 +17,8 @@ from rocksdict import Options, Rdict
 
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.process.folders import remove_leftovers
-from bkctl.store.database import Database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import Source, SourceOptions
 from tests.store.test_manifest import make_store, manifest_of
 
 WRITER = """
@@ -239,7 +239,7 @@ def read_as_another_user(folder: Path) -> None:
         # Loaded before, as the other user may not read where this user's Python is.
         "import ctypes, multiprocessing.popen_fork, os\n"
         "from pathlib import Path\n"
-        "from bkctl.store.source import Source, SourceOptions\n"
+        "from bkctl.store.open_store import Source, SourceOptions\n"
         "from tests.store.test_source import count\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         # A program that the user starts is dumpable; one that became the user is not.
@@ -256,7 +256,7 @@ def test_a_read_only_mount(tmp_path: Path) -> None:
     store = make_store(tmp_path / "store")
     code = (
         "from pathlib import Path\n"
-        "from bkctl.store.source import Source, SourceOptions\n"
+        "from bkctl.store.open_store import Source, SourceOptions\n"
         "from tests.store.test_source import count\n"
         f"with Source(SourceOptions(Path({str(store)!r}))) as s:\n"
         "    print(count(s))\n"

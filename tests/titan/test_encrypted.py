@@ -11,11 +11,11 @@ import pytest
 from bkctl.cluster.raft.encrypted_kv import EncryptedKv
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.keys import versioned_key
-from bkctl.store import column_scan
-from bkctl.store.encrypted_view import EncryptedView
-from bkctl.store.layout import locate
-from bkctl.store.open_view import open_database
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.datadir.layout import locate
+from bkctl.store.db.open_database import open_database
+from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.scan import batch_scan as column_scan
+from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
 from tests.commands.console import bkctl
 from tests.model import History
 from tests.store.at_rest import EncryptedStore, encrypt_store

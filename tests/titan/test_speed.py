@@ -14,9 +14,9 @@ from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.entries import account_long
 from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.scan import EntryScanner
-from bkctl.store.database import Database
-from bkctl.store.layout import locate
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import locate
+from bkctl.store.db.database import Database
+from bkctl.store.snapshot.snapshot import PinnedView
 from examples.tikv_store import TikvStore
 from tests.soak import IS_SOAK, rounds
 from tests.titan.blob_writer import LZ4

@@ -21,14 +21,16 @@ from bkctl.mvcc import long_values
 from bkctl.mvcc.accounting import Accounting
 from bkctl.mvcc.keys import versioned_key
 from bkctl.mvcc.raw import RawLayout, RawScanner
-from bkctl.store import column_scan, pinning, pins
-from bkctl.store.database import Database
-from bkctl.store.ident import API_V1
-from bkctl.store.layout import locate
-from bkctl.store.source import Source, SourceOptions
-from bkctl.store.stretches import UnreadableError
+from bkctl.store.datadir import open_and_link as pinning
+from bkctl.store.datadir.layout import locate
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.store.db.database import Database
+from bkctl.store.open_store import Source, SourceOptions
+from bkctl.store.scan import batch_scan as column_scan
+from bkctl.store.scan.decoded_blocks import UnreadableError
+from bkctl.store.snapshot import open_file_set as pins
+from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.titan import blobs
-from bkctl.store.view import PinnedView
 from tests.commands.console import bkctl
 from tests.histories import histories
 from tests.model import History

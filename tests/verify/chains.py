@@ -11,7 +11,7 @@ from bkctl.maintain.verify.tally import Differences
 from bkctl.maintain.verify.verify import Against, Verification, Verifier
 from bkctl.repository.archive.report import Report
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from tests.backup.helpers import Quiet, backup, whole
 from tests.kept_open import KeptOpen
 

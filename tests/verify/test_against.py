@@ -21,7 +21,7 @@ from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments
 from bkctl.maintain.verify.tally import KeyDifference
 from bkctl.mvcc.keys import versioned_key
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
 from tests.archive.made_backups import MadeBackup, Record, put
 

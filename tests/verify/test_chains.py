@@ -20,7 +20,7 @@ from bkctl.maintain.verify.tally import Differences, KeyDifference, Since
 from bkctl.mvcc.keys import encode_ts
 from bkctl.repository.reading import open_chain
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.store.ident import API_V1, API_V1TTL, API_V2
+from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 from tests.soak import rounds
 from tests.tidb import made
 from tests.tidb.stores import opened

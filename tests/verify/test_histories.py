@@ -9,7 +9,7 @@ import pytest
 
 from bkctl.maintain.verify.chains import Histories
 from bkctl.mvcc.keys import DATA_END, MAX_TS, TS_SIZE, versioned_key
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
 
 pytestmark = pytest.mark.thorough

@@ -19,7 +19,7 @@ from bkctl.repository.coverage import ChainLink, read_links
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import parse_storage
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
 from tests.archive.made_backups import MadeBackup

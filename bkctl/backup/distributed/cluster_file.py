@@ -27,7 +27,7 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import reason_of
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 _MAX_BYTES = 1 << 20
 _MAX_ID = 1 << 64

@@ -32,7 +32,7 @@ from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.names import MAX_WRITER
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 GRACE_SECONDS = 30.0
 """So long a worker for a store is waited for, where there is none."""

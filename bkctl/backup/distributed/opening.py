@@ -19,7 +19,7 @@ from bkctl.cluster.choice import Choice
 from bkctl.cluster.election import Each, Election
 from bkctl.cluster.stores import Stores, no_raft_log
 from bkctl.errors import UsageError
-from bkctl.store.source import SourceOptions
+from bkctl.store.open_store import SourceOptions
 
 _PAUSE_SECONDS = 0.5
 _JOINING_SECONDS = 10.0

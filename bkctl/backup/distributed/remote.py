@@ -19,10 +19,10 @@ from bkctl.cluster.choice import Choice
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.errors import SourceError, UsageError
 from bkctl.regions.plan import BackupRange
-from bkctl.store.families import require_families
-from bkctl.store.ident import StoreIdent
-from bkctl.store.manifest import LiveFile
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.column_families import require_families
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import SourceOptions
 
 _CLOSING_SECONDS = 30.0
 _P = ParamSpec("_P")
@@ -183,7 +183,7 @@ class RemoteSource:
 
 
 class _Taken:
-    """Records that are there already; see `bkctl.store.scan.Takes`."""
+    """Records that are there already; see `bkctl.store.scan.rocksdb_scan.Takes`."""
 
     def __init__(self, records: Pairs) -> None:
         self._records = iter(records)

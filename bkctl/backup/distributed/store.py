@@ -19,9 +19,9 @@ from bkctl.mvcc.keys import decode_data_key
 from bkctl.mvcc.lock import parse_lock
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.regions.plan import BackupRange
-from bkctl.store.ident import StoreIdent
-from bkctl.store.manifest import LiveFile
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import SourceOptions
 from bkctl.store.titan.manifest import BlobFileMeta
 
 

@@ -32,7 +32,7 @@ from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.archive.names import PART_SETTING, default_backup_name
 from bkctl.storage.base import Storage
-from bkctl.store.ident import StoreIdent
+from bkctl.store.datadir.store_ident import StoreIdent
 
 CLOCK_SKEW_MS = 10_000
 """How long after a timestamp a running store has all up to it: its machine's clock may err."""

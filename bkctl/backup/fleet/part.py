@@ -50,7 +50,7 @@ from bkctl.repository.archive.coverage import CoveredKeys, KeySet
 from bkctl.repository.archive.report import Report
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 _LOCK_PAUSE = 10.0
 _MOST_FREED = 5

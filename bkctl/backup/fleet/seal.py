@@ -45,7 +45,7 @@ from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, R
 from bkctl.repository.archive.through import Through
 from bkctl.repository.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import Storage
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 
 _LOCK_ADVICE = (
     "; run that part again once the lock's transaction has ended, or take all parts for an earlier "

@@ -14,7 +14,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.archive.names import PART_SETTING
 from bkctl.repository.archive.report import KeyRange
 from bkctl.repository.summary import parse_claim, settings_in
-from bkctl.store.ident import has_plain_keys
+from bkctl.store.datadir.store_ident import has_plain_keys
 
 _MAX_KEY = 32 << 10
 _Text = Annotated[str, Meta(max_length=1024)]

@@ -32,7 +32,7 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.storage.stored import StoredObject
-from bkctl.store.ident import API_NAMES, StoreIdent
+from bkctl.store.datadir.store_ident import API_NAMES, StoreIdent
 
 MAX_STATE_BYTES = 1 << 30
 _FORMAT = 1

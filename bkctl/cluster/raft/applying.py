@@ -32,15 +32,15 @@ from bkctl.cluster.raft.replicas import Replicas
 from bkctl.cluster.raft.rocksdb import PinnedRaftRocks
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StorageError
-from bkctl.store.ident import IDENT_KEY, StoreIdent, parse_store_ident
-from bkctl.store.layout import locate
-from bkctl.store.memory import memory_folder
-from bkctl.store.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.layout import locate
+from bkctl.store.datadir.memfd import memory_folder
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_ident
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft.kv import KvStore
     from bkctl.process.folders import PrivateFolder
-    from bkctl.store.atrest.dictionary import AtRest, AtRestPlace
+    from bkctl.store.encryption.dictionary import AtRest, AtRestPlace
 
 _BATCH = 1024
 # Room in memory for a copy of the log of an encrypted store that is running.
@@ -121,7 +121,7 @@ class Applying:
         folder = request.folder
         opened: OpenFile = PlainFile
         if request.at_rest is not None:
-            from bkctl.store.atrest.dictionary import AtRest
+            from bkctl.store.encryption.dictionary import AtRest
 
             place = request.at_rest
             # Its warnings were given by who opened the store.

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from bkctl.cluster.raft.log_file import FileId, LogFile, LogFileReader, OpenFile, Queue, parse_name
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.store.pinning import allow_descriptors
+from bkctl.store.datadir.open_and_link import allow_descriptors
 
 _ATTEMPTS = 200
 

@@ -2,7 +2,7 @@
 
 RocksDB cannot open such a view. So writes are gathered in memory, and every so often are made a
 piece of a write-ahead log, which RocksDB replays in memory into a file that is encrypted into the
-view (`bkctl.store.encrypted_writer`). Reads see the view, and what is gathered over it.
+view (`bkctl.store.snapshot.encrypted_writer`). Reads see the view, and what is gathered over it.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.check.validation import check_sound
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
-from bkctl.store.encrypted_database import EncryptedDatabase
-from bkctl.store.encrypted_writer import EncryptedWriter, LogPiece
-from bkctl.store.flush import flush_here
-from bkctl.store.tables import Tables
-from bkctl.store.view_files import OWN, ViewFiles, note_added
+from bkctl.store.datadir.snapshot_files import OWN, ViewFiles, note_added
+from bkctl.store.db.encrypted_database import EncryptedDatabase
+from bkctl.store.scan.table_cache import Tables
+from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, LogPiece
+from bkctl.store.snapshot.wal_replay import flush_here
 
 _PIECE = 8 << 20
 _RECORD_BYTES = 100

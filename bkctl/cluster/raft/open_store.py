@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Protocol
 
 from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.store.ident import StoreIdent
-from bkctl.store.lineage import Lineage
-from bkctl.store.manifest import LiveFile
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.format.version_state import Lineage
 from bkctl.store.titan.manifest import BlobFileMeta
 
 

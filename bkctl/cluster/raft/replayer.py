@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 from bkctl.cluster.raft.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.errors import WorkerDiedError
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.store.flush import flush_logs
-from bkctl.store.ident import StoreIdent
-from bkctl.store.inspector import store_died
-from bkctl.store.layout import StoreLayout
-from bkctl.store.raft_log_mode import RaftLogMode
-from bkctl.store.source import Replayer, SourceOptions
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.open_store import Replayer, SourceOptions
+from bkctl.store.snapshot.probe_process import store_died
+from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft.applying import Applying
     from bkctl.cluster.raft.replica_status import ReplicaStatus
-    from bkctl.store.atrest.dictionary import AtRestPlace
+    from bkctl.store.encryption.dictionary import AtRestPlace
 
 
 class RaftReplayer(Replayer):

@@ -23,12 +23,12 @@ from rocksdict import (
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.sst.check.validation import check_sound
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.blob_logs import mark_blob_indexes
-from bkctl.store.families import BLOB_FAMILY
-from bkctl.store.merge import SEEK_CHUNK, MergedScan
-from bkctl.store.rocksdb_options import rocksdb_options
-from bkctl.store.stretches import UnreadableError
-from bkctl.store.tables import Tables
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.db.rocksdb_options import rocksdb_options
+from bkctl.store.scan.decoded_blocks import UnreadableError
+from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
+from bkctl.store.scan.table_cache import Tables
+from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 _WRITE_BUFFER = 16 << 20

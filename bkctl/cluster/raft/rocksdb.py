@@ -18,10 +18,10 @@ from pathlib import Path
 from bkctl.cluster.raft.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
-from bkctl.store.database import Database
-from bkctl.store.flush import flush_logs
-from bkctl.store.layout import StoreLayout
-from bkctl.store.view import PinnedView
+from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.db.database import Database
+from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.wal_replay import flush_logs
 
 _FAMILY = "default"
 _PREFIX = b"\x01\x02"

@@ -13,8 +13,8 @@ from bkctl.cluster.raft.replayer import RaftReplayer, data_dir_of
 from bkctl.cluster.raft.replica_status import ReplicaStatus
 from bkctl.cluster.raft.replicas import APPLY_END, APPLY_START, RAFT, was_applied
 from bkctl.errors import SourceError
-from bkctl.store.raft_log_mode import RaftLogMode
-from bkctl.store.source import Source, SourceOptions
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+from bkctl.store.open_store import Source, SourceOptions
 
 
 class RaftSource(Source):

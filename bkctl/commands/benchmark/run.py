@@ -40,7 +40,7 @@ from bkctl.commands.benchmark.stores import (
 from bkctl.errors import BkctlError, StorageError, UsageError
 from bkctl.process import interrupts
 from bkctl.process.shortage import cores
-from bkctl.store.layout import is_encrypted, locate
+from bkctl.store.datadir.layout import is_encrypted, locate
 
 _FOLDER = "bkctl-bench-"
 

@@ -28,8 +28,8 @@ from bkctl.commands.benchmark import mixed_rows
 from bkctl.mvcc.batch import with_timestamps
 from bkctl.mvcc.keys import TS_SIZE
 from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.store.ident import IDENT_KEY
-from bkctl.store.new_store import NewStore
+from bkctl.store.build.create import NewStore
+from bkctl.store.datadir.store_ident import IDENT_KEY
 
 _HOUR = compose(3_600_000)
 END_TS = compose(1_767_225_600_000)  # 2026-01-01T00:00:00Z

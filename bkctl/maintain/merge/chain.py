@@ -34,7 +34,7 @@ from bkctl.repository.contents import family_of_file
 from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, link_of
 from bkctl.repository.summary import BackupSummary
 from bkctl.storage.base import Storage
-from bkctl.store.ident import has_plain_keys
+from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 
 if TYPE_CHECKING:

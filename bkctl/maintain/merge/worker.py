@@ -30,9 +30,9 @@ from bkctl.process.shortage import what_failed
 from bkctl.sst.check.validation import check_ends
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.url import OpenedStorage
-from bkctl.store.database import Database
-from bkctl.store.ident import has_plain_keys
-from bkctl.store.layers import LayeredStore, LayerFile, build_layers
+from bkctl.store.build.layered_store import LayeredStore, LayerFile, build_layers
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.db.database import Database
 
 _SHOWN_FILES = 2
 FETCHES = 4

@@ -38,7 +38,7 @@ from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, KeyDifference
 from bkctl.mvcc.entry_bounds import EntryBounds
 from bkctl.mvcc.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -23,9 +23,9 @@ from bkctl.mvcc.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.raw_value import parse_raw_value
 from bkctl.mvcc.write import DELETE, PUT, parse_write
 from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.store.column_scan import ColumnScan
-from bkctl.store.database import Database
-from bkctl.store.ident import API_V1, expired_by
+from bkctl.store.datadir.store_ident import API_V1, expired_by
+from bkctl.store.db.database import Database
+from bkctl.store.scan.batch_scan import ColumnScan
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

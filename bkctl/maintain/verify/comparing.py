@@ -32,8 +32,8 @@ from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
 from bkctl.repository.archive.meta import ANY_TIME, BackupMeta
 from bkctl.repository.archive.report import Report
 from bkctl.repository.summary import parse_claim
-from bkctl.store.ident import has_plain_keys
-from bkctl.store.source import SourceOptions
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.open_store import SourceOptions
 
 _Keys = tuple[bytes, bytes]
 _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]

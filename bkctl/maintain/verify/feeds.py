@@ -22,7 +22,7 @@ from bkctl.repository.archive.meta import BackupFile
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError
-from bkctl.store.database import Database
+from bkctl.store.db.database import Database
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -25,7 +25,7 @@ from bkctl.repository.archive.meta import BackupFile
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
 from bkctl.storage.base import NotFoundError, RandomReader
-from bkctl.store.ident import API_V1, has_plain_keys
+from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 
 if TYPE_CHECKING:
     # Imported where the deep level needs them: they bring numpy, and hashing alone does not.

@@ -12,7 +12,7 @@ from bkctl.maintain.verify.file import DEFAULT
 from bkctl.mvcc.lock import DecidedLock
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile
-from bkctl.store.ident import API_V1, has_plain_keys
+from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 
 _KeyBounds = tuple[bytes, bytes]
 

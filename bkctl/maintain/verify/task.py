@@ -12,7 +12,7 @@ from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
 from bkctl.maintain.verify.tally import Counts, KeyDifference
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.storage.url import StorageSpec
-from bkctl.store.ident import API_V1
+from bkctl.store.datadir.store_ident import API_V1
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

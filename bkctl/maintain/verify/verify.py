@@ -39,7 +39,7 @@ from bkctl.repository.coverage import ChainSoFar, read_links
 from bkctl.repository.presence import find_lacking
 from bkctl.repository.summary import BackupState, BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.ident import has_plain_keys
+from bkctl.store.datadir.store_ident import has_plain_keys
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -25,8 +25,8 @@ from bkctl.process import heartbeat
 from bkctl.process.shortage import what_failed
 from bkctl.repository.catalog import open_backup
 from bkctl.storage.url import OpenedStorage
-from bkctl.store.database import Database
-from bkctl.store.open_view import open_database
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
 
 _REPORT_SECONDS = 0.2
 

@@ -43,7 +43,7 @@ class Content(Struct, frozen=True, gc=False):
 
     Of raw pairs that is a hash (`bkctl.mvcc.content`), of versions a sum (`bkctl.mvcc.key_sum`),
     and behind it, if that is known, what tells the store's files that hold them
-    (`bkctl.store.holders`).
+    (`bkctl.store.db.range_files`).
     """
 
     keys: KeyRange

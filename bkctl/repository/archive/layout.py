@@ -9,7 +9,7 @@ none   neither, and no tables: transactional, as bkctl wrote it before it marked
 from __future__ import annotations
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.store.ident import API_V2
+from bkctl.store.datadir.store_ident import API_V2
 
 RAW, TXN, FULL, NONE = "raw", "txn", "full", "none"
 _READERS = {

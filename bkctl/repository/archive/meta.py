@@ -36,7 +36,7 @@ from bkctl.repository.archive.meta_walk import (
 from bkctl.repository.archive.schema_message import SchemaEntry
 from bkctl.repository.archive.tables import MAX_INLINE_BYTES, IndexObject, TableNotes, fill_notes
 from bkctl.storage.stored import StoredObject
-from bkctl.store.ident import API_NAMES, API_V1
+from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 
 PARTIAL_RESULT = "partial: keys are missing, as the store was damaged; see report.json"
 """What `backup_result` says in the description of a partial backup."""

@@ -16,7 +16,7 @@ from bkctl.repository.archive.messages import fields_of, parsed, take_entry
 from bkctl.repository.archive.schema_message import SchemaEntry, read_entry
 from bkctl.storage.base import check_name
 from bkctl.storage.stored import StoredObject
-from bkctl.store.ident import API_NAMES
+from bkctl.store.datadir.store_ident import API_NAMES
 
 MAX_INDEX_DEPTH = 8
 MAX_INDEX_OBJECTS = 65_536

@@ -13,7 +13,7 @@
      "storage", "started_at", "codec", "resumed", "base", "base_end_ts", "base_sha256",
      "merged_from": [names...], "merged_sha256",
      "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed"}...],
-     "lineages": [{"store_id", see `bkctl.store.lineage`}...],
+     "lineages": [{"store_id", see `bkctl.store.format.version_state`}...],
      "sequences": [{"store_id", "sequence"}...],
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
@@ -55,7 +55,7 @@ from bkctl.repository.archive.coverage import KeyRange as KeyRange
 from bkctl.repository.archive.fields import Crc, Number, Sha256, Time, format_time, written
 from bkctl.repository.archive.pace import Pace
 from bkctl.repository.archive.replica import ReplicaNote as ReplicaNote
-from bkctl.store.lineage import Lineage
+from bkctl.store.format.version_state import Lineage
 
 MODES = frozenset({"txn", "raw"})
 

@@ -24,7 +24,7 @@ from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.sst.read.reader import SstReader
-from bkctl.store.ident import expired_by, has_plain_keys
+from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

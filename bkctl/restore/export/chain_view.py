@@ -11,9 +11,9 @@ from bkctl.mvcc.keys import TS_SIZE
 from bkctl.repository.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.column_scan import ColumnScan, Stored
-from bkctl.store.database import Database
-from bkctl.store.scan import RecordScan
+from bkctl.store.db.database import Database
+from bkctl.store.scan.batch_scan import ColumnScan, Stored
+from bkctl.store.scan.rocksdb_scan import RecordScan
 from bkctl.store.titan.stored import StoredValues
 
 if TYPE_CHECKING:

@@ -34,8 +34,8 @@ from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit
 from bkctl.storage.url import StorageSpec, open_storage
-from bkctl.store.ident import has_plain_keys
-from bkctl.store.manifest import LiveFile
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.format.manifest import LiveFile
 from bkctl.tidb.tablecodec import META, TablePart, table_of
 
 if TYPE_CHECKING:

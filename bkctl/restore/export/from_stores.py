@@ -36,10 +36,10 @@ from bkctl.restore.export.request import ExportRequest
 from bkctl.restore.export.schemas import Schemas, read_schemas
 from bkctl.restore.export.source import Specify, tables_to_export
 from bkctl.storage.base import Storage
-from bkctl.store.database import Database
-from bkctl.store.ident import API_V2
-from bkctl.store.open_view import open_database
-from bkctl.store.tables import Tables
+from bkctl.store.datadir.store_ident import API_V2
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+from bkctl.store.scan.table_cache import Tables
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import table_of
 

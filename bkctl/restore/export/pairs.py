@@ -16,7 +16,7 @@ from bkctl.codec.tso import LOGICAL_BITS
 from bkctl.mvcc.batch import timestamps_of
 from bkctl.mvcc.raw import Tails
 from bkctl.mvcc.raw_keys import raw_keys_of
-from bkctl.store.ident import API_V1TTL, API_V2
+from bkctl.store.datadir.store_ident import API_V1TTL, API_V2
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, Column, FieldType, Name, Table
 from bkctl.tidb.values.decode_column import LONGLONG, TIMESTAMP
 from bkctl.tidb.values.table_decoder import ColumnCells

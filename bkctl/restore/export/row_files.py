@@ -38,7 +38,7 @@ from bkctl.tidb.values.table_decoder import TableRows, data_columns
 if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.restore.export.settings import ExportSettings
-    from bkctl.store.database import Database
+    from bkctl.store.db.database import Database
 
 DAMAGED = "damaged-rows"
 """What files begin with that list rows that were left out, and what is called their table."""

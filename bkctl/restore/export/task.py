@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from bkctl.backup.saver import PendingFile, Saver
     from bkctl.backup.task import RangeOutput
     from bkctl.regions.plan import BackupRange
-    from bkctl.store.database import Database
+    from bkctl.store.db.database import Database
 
 
 class ExportTask(ExportSettings, frozen=True):

@@ -1,7 +1,7 @@
 """Blob indexes in write-ahead logs: made such that plain RocksDB carries them into SST files.
 
 When Titan moves a value to another blob file, it writes the key's new blob index as a write of its
-own. In a log's write batch (`bkctl.store.wal`) that is an entry like others:
+own. In a log's write batch (`bkctl.store.format.wal_reader`) that is an entry like others:
 
     | tag (1) | [family varint: tags marked *] | varint length, key | [varint length, value] |
     0, 4* deletion       1, 5* value         2, 6* merge           7, 8* single deletion

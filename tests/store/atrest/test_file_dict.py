@@ -9,8 +9,8 @@ import pytest
 
 from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.store.atrest.file_dict import FileDictionary
-from bkctl.store.atrest.master_key import MasterKeys
+from bkctl.store.encryption.file_dict import FileDictionary
+from bkctl.store.encryption.master_key import MasterKeys
 from tests.store.at_rest import INSERT, REMOVE, file_dict, header, record, sealed
 
 IV = bytes(range(16))

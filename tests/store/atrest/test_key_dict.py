@@ -9,9 +9,9 @@ import pytest
 
 from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.errors import CorruptionError, SourceError, UsageError
-from bkctl.store.atrest.key_dict import KeyDictionary
-from bkctl.store.atrest.master_key import MasterKeys
-from bkctl.store.tikv_config import read_tikv_config
+from bkctl.store.datadir.tikv_config import read_tikv_config
+from bkctl.store.encryption.key_dict import KeyDictionary
+from bkctl.store.encryption.master_key import MasterKeys
 from tests.store.at_rest import KEY_ID, METHODS, EncryptedStore, header, sealed
 
 CONFIG = """
@@ -217,8 +217,8 @@ def test_no_flipped_or_cut_byte_gives_another_key(store: EncryptedStore) -> None
 
 
 def test_keys_are_in_no_representation(store: EncryptedStore) -> None:
-    from bkctl.store.atrest.decrypted import FileKey
-    from bkctl.store.atrest.master_key import read_master_key
+    from bkctl.store.encryption.decrypted import FileKey
+    from bkctl.store.encryption.master_key import read_master_key
 
     cipher = keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f")
     master = read_master_key(store.key_file, lambda message: None)

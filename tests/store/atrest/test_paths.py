@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import SourceError
-from bkctl.store.atrest.dictionary import PathFinder
+from bkctl.store.encryption.dictionary import PathFinder
 
 SEEN = "/var/lib/tikv/a"
 NAMES = [f"{SEEN}/db/000012.sst", f"{SEEN}/db/CURRENT", f"{SEEN}/raft-engine/1.raftlog"]

@@ -1,0 +1,1 @@
+"""Create a RocksDB directory from SST files."""

@@ -1,0 +1,1 @@
+"""Find, identify and open the files of a TiKV data directory."""

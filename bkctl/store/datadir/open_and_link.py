@@ -1,0 +1,158 @@
+"""How files of a store that may be live are opened, and linked into a private folder."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import resource
+import struct
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.errors import CorruptionError, SourceError
+from bkctl.process.files.small import open_regular, read_small
+from bkctl.process.shortage import unreadable
+from bkctl.store.format.manifest import MAX_BYTES
+
+if TYPE_CHECKING:
+    from bkctl.store.encryption.decrypted import FileKey
+
+_MAX_CURRENT = 4096
+_PIECE = 1 << 20
+_SPARE_DESCRIPTORS = 256
+
+
+def current(db_dir: Path) -> bytes:
+    """What CURRENT says."""
+    path = db_dir / "CURRENT"
+    with reading(path):
+        return read_small(path, _MAX_CURRENT)
+
+
+@contextlib.contextmanager
+def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
+    """A MANIFEST's descriptor, and its size now."""
+    with reading(manifest):
+        descriptor = open_regular(manifest, MAX_BYTES)
+    try:
+        yield descriptor, os.fstat(descriptor).st_size
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Say in bkctl's words where `path`, which a store must have, cannot be read."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise CorruptionError(f"{path}: missing; the store is incomplete") from None
+    except OSError as e:
+        raise SourceError(unreadable(path, e)) from None
+
+
+def size_of(path: Path) -> int:
+    """The file's size now; -1 where it is gone."""
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return -1
+
+
+def manifest_name(named: bytes, db_dir: Path) -> str:
+    """The MANIFEST that CURRENT says; CorruptionError where it says none."""
+    match = re.fullmatch(rb"(MANIFEST-\d+)\n", named)
+    if match is None:
+        raise CorruptionError(f"{db_dir / 'CURRENT'}: damaged: it does not name a MANIFEST")
+    return match.group(1).decode()
+
+
+def open_sized(path: Path, size: int, named: str) -> int:
+    """Open a file that a MANIFEST says has `size` bytes; `named` is how it says so, for errors.
+
+    Raises CorruptionError where it is missing or of another size, SourceError.
+    """
+    try:
+        descriptor = open_regular(path)
+    except FileNotFoundError:
+        raise CorruptionError(f"{path}: missing: {named}") from None
+    except OSError as e:
+        raise SourceError(unreadable(path, e)) from None
+    found = os.fstat(descriptor).st_size
+    if found != size:
+        os.close(descriptor)
+        raise CorruptionError(f"{path}: is {found} bytes, the MANIFEST says {size}")
+    return descriptor
+
+
+def link_open(link: Path, descriptor: int, original: Path) -> None:
+    """Make `link` lead to the open file, which is called `original` in the store."""
+    target = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+    if target.exists():
+        link.symlink_to(target)
+        return
+    try:  # no /proc: a hard link needs the private folder on the store's file system
+        os.link(original, link)
+    except OSError as e:
+        if e.errno in (errno.EXDEV, errno.EPERM):
+            raise SourceError(
+                f"{link.name}: cannot be pinned without /proc; set --work-dir to a directory "
+                "on the store's file system"
+            ) from None
+        raise
+
+
+def unknown_files(db_dir: Path, known: Collection[int]) -> tuple[Path, ...]:
+    """The SST files in a store whose numbers are not `known`."""
+    return tuple(
+        db_dir / name
+        for name in sorted(os.listdir(db_dir))
+        if (match := re.fullmatch(r"(\d+)\.sst", name)) and int(match.group(1)) not in known
+    )
+
+
+def is_open(db_dir: Path) -> bool:
+    """Whether a process holds RocksDB's lock on the directory; only asks, takes no lock."""
+    try:
+        with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
+            query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
+            answer = fcntl.fcntl(lock, fcntl.F_GETLK, query)
+    except OSError:
+        return False
+    return bool(struct.unpack("hhqqi4x", answer)[0] != fcntl.F_UNLCK)
+
+
+def pieces_of(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
+    """The first `size` bytes of an open file in pieces, decrypted, or encrypted, if with `key`."""
+    context = None if key is None else key.cipher.at(key.iv, 0)
+    offset = 0
+    while offset < size and (piece := os.pread(descriptor, min(_PIECE, size - offset), offset)):
+        offset += len(piece)
+        yield piece if context is None else context.update(piece)
+
+
+def allow_descriptors(count: int, source: Path, what: str) -> None:
+    """Raise the soft limit of open files as far as `count` of them, `what` of `source`, need it.
+
+    Some are spared for all else. Raises SourceError where the hard limit is too low.
+    """
+    needed = count + _SPARE_DESCRIPTORS
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft >= needed or soft == resource.RLIM_INFINITY:
+        return
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        raise SourceError(
+            f"{source}: {count} {what} have to be kept open, and only {hard} files may be; "
+            f"raise the limit (ulimit -n {needed}) and try again"
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+
+
+def copy_prefix(descriptor: int, target: Path, size: int) -> None:
+    """Copy the first `size` bytes of an open file to a new one."""
+    with target.open("xb") as out:
+        out.writelines(pieces_of(descriptor, size))

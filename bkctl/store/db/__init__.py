@@ -1,0 +1,1 @@
+"""Read an open store snapshot as a database."""

@@ -1,0 +1,25 @@
+"""Opens a pinned view by whoever can read it: RocksDB, or bkctl alone if it is encrypted."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from bkctl.store.datadir.snapshot_files import is_encrypted_view
+
+if TYPE_CHECKING:
+    from bkctl.store.db.database import Database
+
+
+def open_database(db_dir: Path, source: Path) -> Database:
+    """Open a view; `source` is the store's own directory, for messages.
+
+    Raises CorruptionError where it is damaged.
+    """
+    if is_encrypted_view(db_dir):
+        from bkctl.store.db.encrypted_database import EncryptedDatabase
+
+        return EncryptedDatabase(db_dir, source)
+    from bkctl.store.db.database import Database
+
+    return Database(db_dir, source)

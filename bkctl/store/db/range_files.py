@@ -1,0 +1,66 @@
+"""Which files hold a range's records: where they are the same at two times, so are the records.
+
+    files      |-a-----|  |-b------|-c--|       d has keys on both sides of the range, none in it
+                 |-d-|            |-d-|
+    range              |-------------|          b, c
+
+Files that only reach over a range do not count, so that it is not taken for changed whenever files
+of upper levels, which span many ranges, are written anew.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from hashlib import blake2b
+
+from bkctl.errors import CorruptionError, StorageError
+from bkctl.store.db.database import Database
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.scan.decoded_blocks import UnreadableError, records
+from bkctl.store.scan.table_cache import SstTable
+
+SIZE = 16
+# Less is read as quickly as it is looked at.
+_WORTH_IT = 1 << 20
+_FEW_BLOCKS = 2
+# Of more, all count: to look into each would take as long as to read the range.
+_MANY_FILES = 64
+
+
+def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
+    """A hash that tells the files that have records of `[lower, upper)` from any others.
+
+    Empty where the range is small, or where that cannot be told.
+    """
+    if database.hidden is not None:
+        return b""
+    try:
+        tables = database.tables(family)
+        reaching = [file for run in tables.runs(family, lower, upper) for file in run.files]
+        if sum(_stored_bytes(tables.open(file), lower, upper) for file in reaching) < _WORTH_IT:
+            return b""
+        if len(reaching) <= _MANY_FILES:
+            reaching = [f for f in reaching if _has_records(tables.open(f), f, lower, upper)]
+        identities = sorted(tables.open(file).identity for file in reaching)
+    except (UnreadableError, CorruptionError, StorageError, OSError):
+        return b""  # whoever reads the records will say what is wrong
+    return blake2b(b"".join(identities), digest_size=SIZE).digest()
+
+
+def _stored_bytes(table: SstTable, lower: bytes, upper: bytes) -> int:
+    first, stop = table.blocks(lower, upper)
+    return table.stored_bytes(first, stop) if first < stop else 0
+
+
+def _has_records(table: SstTable, file: LiveFile, lower: bytes, upper: bytes) -> bool:
+    if lower <= file.smallest_key < upper or lower <= file.largest_key < upper:
+        return True
+    first, stop = table.blocks(lower, upper)
+    if stop - first > _FEW_BLOCKS:
+        return True  # no key of one that lies between others is outside
+    for number in range(first, stop):
+        keys = records([table.read(number, number + 1, 1)]).keys
+        found = bisect_left(range(len(keys)), lower, key=keys.__getitem__)
+        if found < len(keys) and keys[found] < upper:
+            return True
+    return False

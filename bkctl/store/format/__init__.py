@@ -1,0 +1,1 @@
+"""RocksDB's MANIFEST and write-ahead log (WAL) formats."""

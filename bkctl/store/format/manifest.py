@@ -1,0 +1,384 @@
+"""Reads a RocksDB MANIFEST: which SST files and logs make up the database, and whether it is whole.
+
+RocksDB takes a MANIFEST that is cut short for one that ends there, and then shows an older, thinner
+database without a word. So every record is checked here before RocksDB is let near it.
+
+The file is a log (`bkctl.codec.log`) whose records are version edits, sequences of (varint tag,
+fields):
+
+    1 comparator str     2 log number     3 next file number    4 last sequence
+    5 cursor (level, str)  6 deleted file (level, number)       9 previous log   10 min log to keep
+    7, 100, 102, 103 new file: level, number, [path id: 102], size, smallest str, largest str,
+        [smallest and largest sequence: from 100], [103: (tag, str)* until tag 1]
+    200 column family id   201 family added str   202 family dropped   203 max family id
+    300 records left in an atomic group          8192 and up: str, may be ignored, of these:
+    8196, 8199 (in a str) a log: number, [2, synced size], 1
+    8197, 8200 (in a str) no more logs before: number
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from operator import attrgetter
+from pathlib import Path
+
+from msgspec import Struct, field
+
+from bkctl.codec.log import blocks_of, read_records
+from bkctl.codec.varint import decode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.store.format.version_state import FAMILY, Edits, Span
+
+# What a MANIFEST tells of write-ahead logs: which must be there, and with which write they begin.
+#
+# RocksDB begins a MANIFEST when it opens a store, and again when one has grown large. In it come
+#
+#     what stands   files, and for each family the log from which on it has records that no file has
+#     an opening    what logs held is flushed, family by family, each of which then names a number
+# one
+#                   above the newest log's: no log has it
+#     flushes       each names a log that was begun for it, and the oldest one that is still needed
+#
+# A number given before the MANIFEST was begun may be any of these. A log numbered later was there,
+# and is until a later edit lets it go.
+
+LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
+"""Tags of a version edit's numbers."""
+
+
+class LogHistory(Struct, frozen=True):
+    """What stood when the MANIFEST was begun, and which logs were begun since.
+
+    By then, writes up to `begun_at` had a number, and files below `next_file`. Logs begun since go
+    on behind `flushed_to`, or later. `named` are those of them that are told of and still needed.
+    RocksDB keeps logs from `kept_from` on, and needs no others; 0 where it does not tell.
+    """
+
+    next_file: int = 0
+    begun_at: int = 0
+    flushed_to: int = 0
+    named: frozenset[int] = frozenset()
+    kept_from: int = 0
+
+
+class HistoryBuilder:
+    """Adds up what version edits tell, in their order."""
+
+    def __init__(self) -> None:
+        self._next_file = self._begun_at = self._flushed_to = 0
+        self._named: set[int] = set()
+        self._says_what_is_kept = False
+
+    def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
+        """Take an edit's numbers, by tag, and the last sequence number there is with it."""
+        # What stands when a MANIFEST is begun is told without the number of the next file.
+        self._says_what_is_kept |= MIN_LOG_TO_KEEP in numbers
+        if not self._next_file:
+            self._next_file = numbers.get(NEXT_FILE, 0)
+            self._begun_at = self._flushed_to = last_sequence
+            return
+        for tag in (LOG_NUMBER, MIN_LOG_TO_KEEP):
+            if numbers.get(tag, 0) >= self._next_file:
+                self._named.add(numbers[tag])
+            elif tag in numbers and not self._named:
+                self._flushed_to = last_sequence
+
+    def history(self, oldest: int, last_sequence: int) -> LogHistory:
+        """What it adds up to, where logs before `oldest` no longer count."""
+        if not self._says_what_is_kept:
+            # Older RocksDBs let logs go that a family without unflushed records still names.
+            return LogHistory(self._next_file, self._begun_at, last_sequence)
+        named = frozenset(number for number in self._named if number >= oldest)
+        return LogHistory(self._next_file, self._begun_at, self._flushed_to, named, oldest)
+
+
+MAX_BYTES = 2 << 30
+"""What a MANIFEST may have; RocksDB begins a new one at 1 GiB, TiKV's at 128 or 256 MiB."""
+_SAFE_IGNORE = 1 << 13
+_WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
+_VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
+_NEW_FILE_TAGS = {7, 100, 102, 103}
+
+
+class LiveFile(Struct, frozen=True):
+    """One SST file of the current version; keys are user keys, inclusive; size in bytes."""
+
+    number: int
+    family: str
+    level: int
+    size: int
+    smallest_key: bytes
+    largest_key: bytes
+    largest_sequence: int
+    family_id: int = 0
+
+    @property
+    def name(self) -> str:
+        """Its file name in the database directory."""
+        return f"{self.number:06}.sst"
+
+
+def outline(files: Iterable[LiveFile]) -> int:
+    """A checksum of some files, as the MANIFEST tells of them."""
+    checksum = 0
+    for file in sorted(files, key=attrgetter("number")):
+        facts = f"{file.number} {file.size} {file.largest_sequence} ".encode()
+        checksum = zlib.crc32(facts + file.smallest_key + file.largest_key, checksum)
+    return checksum
+
+
+class TrackedLog(Struct, frozen=True):
+    """A write-ahead log that the MANIFEST counts, and how many bytes of it were synced."""
+
+    number: int
+    synced_size: int
+
+
+class ColumnFamily(Struct, frozen=True):
+    """A column family; logs numbered from `log_number` on hold records of it that no file has."""
+
+    id: int
+    name: str
+    log_number: int
+
+
+class ManifestState(Struct, frozen=True):
+    """What a MANIFEST adds up to; logs numbered from `min_log_number` on hold newer records.
+
+    `known_numbers` are those of all files it ever mentions, live ones and deleted ones. `ingested`
+    are the sequence numbers of files of a single one: those that were ingested have such. `edits`
+    tell how it came about.
+    """
+
+    live_files: tuple[LiveFile, ...]
+    families: tuple[str, ...]
+    min_log_number: int
+    last_sequence: int
+    known_numbers: frozenset[int]
+    ingested: frozenset[int] = frozenset()
+    tracked_logs: tuple[TrackedLog, ...] = ()
+    log_history: LogHistory = LogHistory()
+    family_logs: tuple[ColumnFamily, ...] = ()
+    edits: Edits = field(default_factory=Edits)
+
+
+def read_manifest(
+    content: bytes | Iterable[bytes], path: Path, *, torn_tail_ok: bool = False
+) -> ManifestState:
+    """Add up a MANIFEST's version edits; its `content` is whole, or the file's blocks in turn.
+
+    `path` is named in errors. Raises CorruptionError for a record that is damaged or makes no
+    sense, TornTailError for one that is cut off at the end of the file unless `torn_tail_ok`.
+    """
+    builder = _StateBuilder()
+    blocks = blocks_of(content) if isinstance(content, bytes) else content
+    for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
+        try:
+            builder.apply(record)
+        except CorruptionError as e:
+            raise CorruptionError(f"{path}: {e}") from None
+    return builder.state()
+
+
+class _Family(Struct):
+    name: str
+    log_number: int = 0
+    files: dict[int, LiveFile] = field(default_factory=dict)
+
+
+class _StateBuilder:
+    """Applies version edits one after the other."""
+
+    def __init__(self) -> None:
+        self._families = {0: _Family("default")}
+        self._last_sequence = 0
+        self._min_log_to_keep = 0
+        self._group: list[bytes] = []
+        self._known: set[int] = set()
+        self._ingested: set[int] = set()
+        self._tracked: dict[int, int] = {}
+        self._logs = HistoryBuilder()
+        self._forgotten = 0
+        self._edits = Edits()
+
+    def apply(self, record: bytes) -> None:
+        edit = _Edit.parse(record)
+        self._edits.add(record, *self._moves(edit))
+        if edit.group_left is not None:
+            # An atomic group counts only once its last edit is there.
+            self._group.append(record)
+            if edit.group_left == 0:
+                group, self._group = self._group, []
+                for member in group:
+                    self._apply(_Edit.parse(member))
+            return
+        self._apply(edit)
+
+    def _moves(self, edit: _Edit) -> tuple[list[Span], list[Span]]:
+        """The files that an edit takes in from outside, and those that go without a successor."""
+        family = self._families.get(edit.family_id)
+        if family is None or family.name != FAMILY or bool(edit.deleted) == bool(edit.new_files):
+            return [], []
+        if edit.new_files:
+            # What is flushed names the log behind it.
+            is_flush = LOG_NUMBER in edit.numbers
+            return [] if is_flush else [(file[3], file[4]) for file in edit.new_files], []
+        gone = [family.files[number] for number in edit.deleted if number in family.files]
+        return [], [(file.smallest_key, file.largest_key) for file in gone]
+
+    def _apply(self, edit: _Edit) -> None:
+        if edit.added_family is not None:
+            self._families[edit.family_id] = _Family(edit.added_family)
+        if edit.dropped:
+            self._families.pop(edit.family_id, None)
+        family = self._families.get(edit.family_id)
+        self._known.update(edit.deleted)
+        self._known.update(new_file[0] for new_file in edit.new_files)
+        self._ingested.update(edit.single_sequences)
+        for number, size in edit.tracked:
+            self._tracked[number] = max(size, self._tracked.get(number, 0))
+        self._forgotten = max(self._forgotten, edit.logs_before)
+        self._last_sequence = max(self._last_sequence, edit.numbers.get(4, 0))
+        if family is not None:
+            for number in edit.deleted:
+                family.files.pop(number, None)
+            for number, level, size, smallest, largest, sequence in edit.new_files:
+                family.files[number] = LiveFile(
+                    number,
+                    family.name,
+                    level,
+                    size,
+                    smallest,
+                    largest,
+                    sequence,
+                    edit.family_id,
+                )
+            family.log_number = max(family.log_number, edit.numbers.get(LOG_NUMBER, 0))
+        self._min_log_to_keep = max(self._min_log_to_keep, edit.numbers.get(MIN_LOG_TO_KEEP, 0))
+        self._logs.add(edit.numbers, self._last_sequence)
+
+    def state(self) -> ManifestState:
+        # Families without unflushed records let logs go before they name a newer one.
+        named = min((family.log_number for family in self._families.values()), default=0)
+        min_log_number = max(named, self._min_log_to_keep)
+        before = max(self._forgotten, min_log_number)
+        return ManifestState(
+            live_files=tuple(
+                file for family in self._families.values() for file in family.files.values()
+            ),
+            families=tuple(family.name for family in self._families.values()),
+            min_log_number=min_log_number,
+            last_sequence=self._last_sequence,
+            known_numbers=frozenset(self._known),
+            ingested=frozenset(self._ingested),
+            tracked_logs=tuple(
+                TrackedLog(number, size)
+                for number, size in sorted(self._tracked.items())
+                if number >= before
+            ),
+            log_history=self._logs.history(before, self._last_sequence),
+            family_logs=tuple(
+                ColumnFamily(number, family.name, family.log_number)
+                for number, family in self._families.items()
+            ),
+            edits=self._edits,
+        )
+
+
+class _Edit(Struct):
+    family_id: int = 0
+    added_family: str | None = None
+    dropped: bool = False
+    group_left: int | None = None
+    numbers: dict[int, int] = field(default_factory=dict)
+    deleted: list[int] = field(default_factory=list)
+    new_files: list[tuple[int, int, int, bytes, bytes, int]] = field(default_factory=list)
+    single_sequences: list[int] = field(default_factory=list)
+    tracked: list[tuple[int, int]] = field(default_factory=list)
+    logs_before: int = 0
+
+    @classmethod
+    def parse(cls, record: bytes) -> _Edit:
+        edit, pos = cls(), 0
+        while pos < len(record):
+            tag, pos = decode_uvarint(record, pos)
+            pos = edit._field(record, tag, pos)
+        return edit
+
+    def _field(self, record: bytes, tag: int, pos: int) -> int:
+        if tag in _VARINT_TAGS:
+            value, pos = decode_uvarint(record, pos)
+            if tag == 300:
+                self.group_left = value
+            self.numbers[tag] = value
+        elif tag == 200:
+            self.family_id, pos = decode_uvarint(record, pos)
+        elif tag == 201:
+            name, pos = _string(record, pos)
+            self.added_family = name.decode("utf-8", "replace")
+        elif tag == 202:
+            self.dropped = True
+        elif tag == 5:
+            _, pos = decode_uvarint(record, pos)
+            _, pos = _string(record, pos)
+        elif tag == 6:
+            _, pos = decode_uvarint(record, pos)
+            number, pos = decode_uvarint(record, pos)
+            self.deleted.append(number)
+        elif tag in _NEW_FILE_TAGS:
+            pos = self._new_file(record, tag, pos)
+        elif tag in (_WAL_ADDITION, _WAL_DELETION):
+            pos = self._log_edit(record, tag, pos)
+        elif tag == 1 or tag & _SAFE_IGNORE:
+            content, pos = _string(record, pos)
+            if tag in (_WAL_ADDITION_2, _WAL_DELETION_2):
+                self._log_edit(content, tag, 0)
+        else:
+            raise CorruptionError(
+                f"version edit with tag {tag}, which bkctl does not know (values in blob files, or "
+                "a newer RocksDB)"
+            )
+        return pos
+
+    def _log_edit(self, record: bytes, tag: int, pos: int) -> int:
+        number, pos = decode_uvarint(record, pos)
+        if tag in (_WAL_DELETION, _WAL_DELETION_2):
+            self.logs_before = max(self.logs_before, number)
+            return pos
+        size = 0
+        while (custom := decode_uvarint(record, pos))[0] != 1:
+            if custom[0] != 2:
+                raise CorruptionError(f"a log's edit has the unknown field {custom[0]}")
+            size, pos = decode_uvarint(record, custom[1])
+        self.tracked.append((number, size))
+        return custom[1]
+
+    def _new_file(self, record: bytes, tag: int, pos: int) -> int:
+        level, pos = decode_uvarint(record, pos)
+        number, pos = decode_uvarint(record, pos)
+        if tag == 102:
+            _, pos = decode_uvarint(record, pos)
+        size, pos = decode_uvarint(record, pos)
+        smallest, pos = _string(record, pos)
+        largest, pos = _string(record, pos)
+        sequence = 0
+        if tag != 7:
+            smallest_sequence, pos = decode_uvarint(record, pos)
+            sequence, pos = decode_uvarint(record, pos)
+            if smallest_sequence == sequence:
+                self.single_sequences.append(sequence)
+        while tag == 103:
+            custom, pos = decode_uvarint(record, pos)
+            if custom == 1:
+                break
+            _, pos = _string(record, pos)
+        self.new_files.append((number, level, size, smallest[:-8], largest[:-8], sequence))
+        return pos
+
+
+def _string(record: bytes, pos: int) -> tuple[bytes, int]:
+    length, pos = decode_uvarint(record, pos)
+    if pos + length > len(record):
+        raise CorruptionError("a version edit is cut short")
+    return record[pos : pos + length], pos + length

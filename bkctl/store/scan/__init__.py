@@ -1,0 +1,1 @@
+"""Scan and look up records in the SST files of a store snapshot."""

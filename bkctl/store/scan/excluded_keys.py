@@ -1,0 +1,92 @@
+"""Records that scans of a view pass over: those of keys that nobody knows enough of.
+
+What damage cost a store may have been newer than what is left of the same keys, or deletions.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+
+from bkctl.codec.strings import I64, ByteStrings
+from bkctl.store.scan.rocksdb_scan import RecordScan
+
+_Record = tuple[bytes, bytes]
+
+
+class HiddenKeys:
+    """Intervals of stored keys, in order, that overlap nowhere; they count for some families."""
+
+    def __init__(self, intervals: Iterable[tuple[bytes, bytes]], families: Sequence[str]) -> None:
+        self._bounds = [bound for interval in intervals for bound in interval]
+        self._families = frozenset(families)
+        assert all(before <= after for before, after in pairwise(self._bounds))
+
+    def write(self) -> Iterator[bytes]:
+        """The lines of a file that `read` reads."""
+        yield ",".join(sorted(self._families)).encode() + b"\n"
+        for bound in self._bounds:
+            yield bound.hex().encode() + b"\n"
+
+    @classmethod
+    def read(cls, path: Path) -> HiddenKeys:
+        """Read what `write` wrote."""
+        families, *bounds = path.read_bytes().split()
+        keys = [bytes.fromhex(bound.decode()) for bound in bounds]
+        return cls(zip(keys[::2], keys[1::2], strict=True), families.decode().split(","))
+
+    def are_in(self, family: str) -> bool:
+        """Whether they count for a family."""
+        return family in self._families
+
+    def has(self, key: bytes) -> bool:
+        """Whether a stored key is among them."""
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def shown(self, keys: ByteStrings) -> I64 | None:
+        """The numbers of ascending keys that are not among them; None for all of those."""
+        total = len(keys)
+        # Bounds between the first key and the last change what counts from there on.
+        first = bisect_right(self._bounds, keys[0])
+        last = bisect_right(self._bounds, keys[total - 1])
+        if first == last:
+            return np.arange(0) if first % 2 else None
+        is_shown = np.ones(total, np.bool_)
+        start = 0
+        for number in range(first, last + 1):
+            stop = total
+            if number < last:
+                stop = bisect_left(range(total), self._bounds[number], start, key=keys.__getitem__)
+            if number % 2:
+                is_shown[start:stop] = False
+            start = stop
+        return np.flatnonzero(is_shown)
+
+
+class ShownRecords:
+    """A scan without hidden records; see RecordScan."""
+
+    def __init__(self, scan: RecordScan, hidden: HiddenKeys) -> None:
+        self._scan, self._hidden = scan, hidden
+
+    def take(self, count: int) -> list[_Record]:
+        while records := self._scan.take(count):
+            if shown := self._shown(records):
+                return shown
+        return []
+
+    def take_bounded(self, count: int, plain_bytes: int) -> list[_Record]:
+        while records := self._scan.take_bounded(count, plain_bytes):
+            if shown := self._shown(records):
+                return shown
+        return []
+
+    def seek(self, key: bytes) -> None:
+        self._scan.seek(key)
+
+    def _shown(self, records: list[_Record]) -> list[_Record]:
+        return [record for record in records if not self._hidden.has(record[0])]

@@ -1,0 +1,146 @@
+"""The newest values of single keys out of many SST files, without reading what lies between.
+
+Runs of files are asked from the newest down, as RocksDB's own Get does: a key that one has is not
+looked for in the levels below, nor in files of level 0 that have nothing newer. Only the blocks
+that can hold the keys are read.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+import numpy as np
+
+from bkctl.codec.sorted_strings import search
+from bkctl.codec.strings import I64, ByteStrings
+from bkctl.store.scan.decoded_blocks import KIND_BITS, Stretch, records
+from bkctl.store.scan.table_cache import SortedRun, Tables
+from bkctl.store.titan import blob_index
+from bkctl.store.titan.stored import StoredValues
+
+_KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
+_VALUE = 1
+
+
+class Lookup:
+    """Finds values of one family by their keys."""
+
+    def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
+        """Of keys in `[lower, upper)`; raises as `Tables.runs`."""
+        self._tables = tables
+        runs = tables.runs(family, lower, upper)
+        self._runs = sorted(runs, key=lambda run: (run.files[0].level, -_newest(run)))
+        self._largest = [[file.largest_key for file in run.files] for run in self._runs]
+        self._sharing = len(runs)
+        """How many runs were read the last time, and so share the room."""
+
+    def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
+        """The values of `keys`, ascending ones, or of the first of them, at least one.
+
+        About `plain_bytes` are read, twice that at most, but a block at least of each run of files.
+        None where one of the keys has no value that can be found this way. Raises UnreadableError,
+        CorruptionError, StorageError.
+        """
+        listed, count = keys.tolist(), len(keys)
+        newest = np.zeros(count, np.uint64)
+        source = np.full(count, -1)
+        row = np.zeros(count, np.int64)
+        found: list[ByteStrings] = []
+        share, least = plain_bytes // max(1, self._sharing), plain_bytes // max(1, len(self._runs))
+        left = plain_bytes
+        for run, largest in zip(self._runs, self._largest, strict=True):
+            is_wanted = source[:count] < 0
+            if not run.files[0].level:
+                # Files of level 0 overlap: each may have a newer one.
+                is_wanted |= newest[:count] >> np.uint64(KIND_BITS) <= _newest(run)
+            wanted = np.flatnonzero(is_wanted)
+            if not len(wanted):
+                continue
+            room = max(1, least, min(share, left))
+            stretches, count = self._read(run, largest, listed[:count], wanted, room)
+            if not stretches:
+                continue
+            left -= sum(stretch.size for stretch in stretches)
+            columns = records(stretches)
+            wanted = wanted[wanted < count]
+            rows, is_there = search(columns.keys, keys.take(wanted))
+            rows, wanted = rows[is_there], wanted[is_there]
+            is_newer = columns.trailers[rows] >= newest[wanted]
+            rows, wanted = rows[is_newer], wanted[is_newer]
+            newest[wanted] = columns.trailers[rows]
+            source[wanted], row[wanted] = len(found), rows
+            found.append(columns.values)
+        self._sharing = len(found)
+        source, row, kinds = source[:count], row[:count], newest[:count] & _KIND_MASK
+        is_blob = kinds == blob_index.KIND
+        if (source < 0).any() or not (is_blob | (kinds == _VALUE)).all():
+            return None
+        return StoredValues(_gathered(found, source, row), is_blob)
+
+    def _read(
+        self,
+        run: SortedRun,
+        largest: Sequence[bytes],
+        keys: Sequence[bytes],
+        wanted: I64,
+        plain_bytes: int,
+    ) -> tuple[list[Stretch], int]:
+        """The blocks of a run that can hold the wanted ones of `keys`.
+
+        Returns them with the number of keys that they do for: all, or those that come before the
+        first wanted one of whose block there is no more room.
+        """
+        stretches: list[Stretch] = []
+        left, file_number = plain_bytes, 0
+        numbers = iter(wanted.tolist())
+        number = next(numbers, None)
+        while number is not None:
+            file_number = bisect_left(largest, keys[number], file_number)
+            if file_number == len(largest):
+                break
+            file = run.files[file_number]
+            if keys[number] < file.smallest_key:
+                number = next(numbers, None)
+                continue
+            if left <= 0:
+                return stretches, number
+            table = self._tables.open(file)
+            # The blocks to read, the first key of each, and their bytes as stored.
+            blocks: list[int] = []
+            firsts: list[int] = []
+            stored, reached = 0, b""
+            while number is not None and (key := keys[number]) <= file.largest_key:
+                if key > reached and (block := table.block_of(key)) is not None:
+                    if stored >= left:
+                        break
+                    blocks.append(block)
+                    firsts.append(number)
+                    stored += table.stored_size(block)
+                    reached = table.separator(block)
+                number = next(numbers, None)
+            if not blocks:
+                continue
+            content = table.read_single(blocks, left)
+            stretches.append(content)
+            if len(content) < len(blocks):
+                return stretches, firsts[len(content)]
+            left -= content.size
+        return stretches, len(keys)
+
+
+def _newest(run: SortedRun) -> int:
+    """No record of a run has a higher sequence number."""
+    return max(file.largest_sequence for file in run.files)
+
+
+def _gathered(found: Sequence[ByteStrings], source: I64, row: I64) -> ByteStrings:
+    """String `row[i]` of `found[source[i]]`, for all `i`."""
+    if len(found) == 1:
+        return found[0].take(row)
+    parts = [np.flatnonzero(source == number) for number in range(len(found))]
+    pieces = [strings.take(row[part]) for strings, part in zip(found, parts, strict=True)]
+    joined = ByteStrings.joined([piece for piece in pieces if len(piece)])
+    places = np.empty(len(row), np.int64)
+    places[np.concatenate(parts)] = np.arange(len(row))
+    return joined.take(places)
