@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.raft.open_store import OpenStore
+from bkctl.cluster.open_store import OpenStore
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.keys import TS_SIZE, decode_ts

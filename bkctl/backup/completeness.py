@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.keys import MAX_TS
 from bkctl.repository.archive.coverage import ALL_KEYS, CoveredKeys, KeyRange, KeySet
@@ -29,7 +29,7 @@ from bkctl.store.datadir.last_write import state_of_files
 if TYPE_CHECKING:
     from bkctl.backup.follow import Base
     from bkctl.backup.job import Job, ReadPlan
-    from bkctl.cluster.raft.open_store import OpenStore
+    from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.stores import Stores
     from bkctl.regions.plan import BackupRange
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from bkctl.backup.changes import Changes
 from bkctl.backup.task import BackupTask
-from bkctl.cluster.raft.open_store import OpenStore
+from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.stores import Stores
 from bkctl.process.pool import PoolEvent
 from bkctl.regions.plan import BackupRange

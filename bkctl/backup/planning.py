@@ -24,7 +24,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.tablecodec import META, META_END
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.open_store import OpenStore
+    from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.regions import ClusterRegions
     from bkctl.cluster.stores import Stores
     from bkctl.regions.region_map import Origin, RegionMap, Skipped

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import structs
 
-from bkctl.cluster.choice import Choice
-from bkctl.cluster.raft.replica_status import Completeness, ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.cluster.regions import RecordSource
+from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CorruptionError
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan

@@ -37,7 +37,7 @@ from bkctl.storage.base import Storage, side_by_side
 from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.codec.cipher import Cipher
 

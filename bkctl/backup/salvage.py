@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
     from bkctl.backup.spans import Span
-    from bkctl.cluster.raft.open_store import OpenStore
+    from bkctl.cluster.open_store import OpenStore
     from bkctl.mvcc.lost_keys import Interval
     from bkctl.mvcc.lost_values import LostValues
     from bkctl.regions.plan import BackupRange

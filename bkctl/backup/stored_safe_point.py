@@ -29,7 +29,7 @@ from bkctl.tidb.tablecodec import TablePart
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
     from bkctl.backup.scope import Scope
-    from bkctl.cluster.raft.open_store import OpenStore
+    from bkctl.cluster.open_store import OpenStore
     from bkctl.cluster.stores import Stores
 
 _NAME = b"tikv_gc_safe_point"

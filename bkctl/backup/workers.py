@@ -13,7 +13,7 @@ from bkctl.backup.orphans import refuse_forgotten_files
 from bkctl.backup.routes import NAME as ROUTES
 from bkctl.backup.routes import encode_routes
 from bkctl.backup.task import BackupTask
-from bkctl.cluster.raft.open_store import OpenStore
+from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.stores import Elect, Stores, open_stores
 from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
 from bkctl.process.worker import Rest

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from msgspec import Struct, structs
 
-from bkctl.cluster.choice import Choice
+from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CorruptionError
 from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key

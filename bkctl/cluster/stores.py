@@ -1,7 +1,7 @@
 """Opens the stores of a cluster, or of a part of it, as one source.
 
 Each store is pinned, its logs are replayed, and its raft log is read; then is chosen, region by
-region, whose log counts (`bkctl.cluster.choice`), and applied as far as that decides.
+region, whose log counts (`bkctl.cluster.replica_choice`), and applied as far as that decides.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from pathlib import Path
 from msgspec import structs
 from msgspec.structs import replace
 
-from bkctl.cluster.choice import Choice
-from bkctl.cluster.election import Candidate, Election
-from bkctl.cluster.raft.open_store import OpenStore
-from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.cluster.raft.source import RaftSource
+from bkctl.cluster.open_store import OpenStore
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.cluster.replica_choice import Choice
+from bkctl.cluster.replica_selection import Candidate, Election
 from bkctl.errors import SourceError, UsageError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent

@@ -12,7 +12,7 @@ from bkctl.ui.output import OutputRows, Page, print_json_lists
 from bkctl.ui.tables import ClusterRow, print_cluster
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import Skipped

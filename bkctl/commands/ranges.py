@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from bkctl import security
     from bkctl.backup.planning import Regions
     from bkctl.backup.request import WindowReader
-    from bkctl.cluster.raft.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan

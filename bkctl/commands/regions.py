@@ -21,7 +21,7 @@ from bkctl.ui import log, redaction
 from bkctl.ui.human import format_count
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.store.open_store import Source, SourceOptions

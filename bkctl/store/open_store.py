@@ -84,7 +84,7 @@ class SourceOptions(Struct, frozen=True):
     `point_in_time` takes what lies before a damage in the MANIFEST's or the log's tail, as TiKV
     would; without it such damage is an error. `api_version` overrides the
     store's own. `raft_log` says how far the raft log is applied, `raft_dir` where it is if not
-    beside the kv store (`bkctl.cluster.raft.source`).
+    beside the kv store (`bkctl.cluster.replayed_store`).
 
     `master_key` is the file of the key of a store that is encrypted at rest, None for the one that
     TiKV's own configuration names; `warn` is told of one that is not safe.

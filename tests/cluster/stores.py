@@ -1,7 +1,7 @@
 """The model's stores after a loss of power: as directories, and as bkctl's election sees them.
 
 Each raft log is whole, each kv store falls back to some moment behind its last sync, and a commit
-index is written down late. `Led` stands in for `bkctl.cluster.raft.replayer.RaftReplayer`: what a
+index is written down late. `Led` stands in for `bkctl.cluster.raft_apply.replayer.RaftReplayer`: what a
 helper process does for that, it does here, on a kv store in memory.
 """
 
@@ -16,13 +16,13 @@ from unittest import mock
 
 import rocksdict
 
-from bkctl.cluster.choice import Choice
-from bkctl.cluster.election import Election
-from bkctl.cluster.raft import rocks_kv
-from bkctl.cluster.raft.applying import Applying, ApplyLog, Finish, PinLog, ReadLog
-from bkctl.cluster.raft.locate import EnginePlace
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply import rocks_kv
+from bkctl.cluster.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.raft_log.locate import EnginePlace
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
+from bkctl.cluster.replica_choice import Choice
+from bkctl.cluster.replica_selection import Election
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
@@ -110,7 +110,7 @@ def write_rocksdb(left: Left) -> Path:
 
 
 class MemoryKv:
-    """A `bkctl.cluster.raft.kv.KvStore`."""
+    """A `bkctl.cluster.raft_apply.kv.KvStore`."""
 
     def __init__(self, records: dict[tuple[str, bytes], bytes]) -> None:
         self.data = dict(records)

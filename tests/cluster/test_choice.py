@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from bkctl.cluster.choice import Choice, choose
-from bkctl.cluster.raft.replica_status import Completeness, ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
+from bkctl.cluster.replica_choice import Choice, choose
 
 THREE = (1, 2, 3)
 

@@ -13,8 +13,8 @@ from bkctl.backup.distributed.messages import Parcel, Refused
 from bkctl.backup.distributed.remote import RemoteSource, difference
 from bkctl.backup.run import BackupRun, FairShares, RunResult
 from bkctl.backup.task import BackupTask, RangeDone, RangeStarted
-from bkctl.cluster.choice import Choice, ReplicaCandidate
-from bkctl.cluster.raft.replica_status import Completeness, ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
+from bkctl.cluster.replica_choice import Choice, ReplicaCandidate
 from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.process.events import Listener
 from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent

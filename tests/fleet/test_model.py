@@ -17,7 +17,7 @@ import pytest
 from bkctl.backup.fleet.election import Waiting, hold
 from bkctl.backup.fleet.quorum import Quorum
 from bkctl.backup.fleet.state import AsOf, PartState, read_state
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge
 from tests.cluster.stores import Led, Left, elect

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bkctl.cluster.raft.apply import Applier, ApplyProgress
-from bkctl.cluster.raft.applying import _PASSES
-from bkctl.cluster.raft.replicas import Replicas
+from bkctl.cluster.raft_apply.apply import Applier, ApplyProgress
+from bkctl.cluster.raft_apply.apply_process import _PASSES
+from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.cluster.raft.log import RaftLog
+from bkctl.cluster.raft_log.log import RaftLog
 from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.writer import Batch, FileWriter, entry
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from rocksdict import Rdict
 
-from bkctl.cluster.raft.applying import Applying, ApplyLog, Finish, PinLog, ReadLog
-from bkctl.cluster.raft.locate import find_raft_log
-from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.cluster.raft.source import RaftSource
+from bkctl.cluster.raft_apply.apply_process import Applying, ApplyLog, Finish, PinLog, ReadLog
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.raft_log.locate import find_raft_log
+from bkctl.cluster.replayed_store import RaftSource
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import SourceOptions

@@ -8,7 +8,7 @@ from array import array
 import lz4.block
 import pytest
 
-from bkctl.cluster.raft.batch import (
+from bkctl.cluster.raft_log.batch import (
     CLEAN,
     COMPACT,
     DELETE,

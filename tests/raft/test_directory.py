@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.directory import LogFiles
-from bkctl.cluster.raft.log_file import FileId, PlainFile, Queue, parse_name
+from bkctl.cluster.raft_log.directory import LogFiles
+from bkctl.cluster.raft_log.log_file import FileId, PlainFile, Queue, parse_name
 from bkctl.errors import CorruptionError, SourceError
 from tests.raft.writer import FileWriter
 

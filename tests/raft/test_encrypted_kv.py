@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft import encrypted_kv
-from bkctl.cluster.raft.encrypted_kv import EncryptedKv
-from bkctl.cluster.raft.rocks_kv import RocksKv
+from bkctl.cluster.raft_apply import encrypted_kv
+from bkctl.cluster.raft_apply.encrypted_kv import EncryptedKv
+from bkctl.cluster.raft_apply.rocks_kv import RocksKv
 from bkctl.cluster.stores import open_source
 from bkctl.errors import CorruptionError
 from bkctl.sst.write.writer import Compression, SstWriter

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft import engine
-from bkctl.cluster.raft.engine import PinnedRaftEngine, RaftEngineLog
-from bkctl.cluster.raft.log import StoreKey
-from bkctl.cluster.raft.log_file import PlainFile
+from bkctl.cluster.raft_log import engine
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
+from bkctl.cluster.raft_log.log import StoreKey
+from bkctl.cluster.raft_log.log_file import PlainFile
 from bkctl.codec.proto import eraftpb_pb2
 from bkctl.errors import CorruptionError, StorageError
 from tests.raft.logs import add, indexes, make_log, state

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.engine import PinnedRaftEngine
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from tests.raft.live_writer import REGIONS
 from tests.raft.logs import indexes
 

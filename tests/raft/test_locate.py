@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.applying import pin_raft_log
-from bkctl.cluster.raft.locate import EnginePlace, RocksPlace, find_raft_log
+from bkctl.cluster.raft_apply.apply_process import pin_raft_log
+from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log
 from bkctl.errors import SourceError
 from tests.raft.logs import indexes, make_log
 from tests.raft.test_rocksdb import records, write

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.engine import PinnedRaftEngine
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.errors import BkctlError
 from tests.raft.plain import files
 from tests.raft.simulator import Simulator

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.engine import PinnedRaftEngine
-from bkctl.cluster.raft.log_file import PlainFile
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine
+from bkctl.cluster.raft_log.log_file import PlainFile
 from bkctl.errors import CorruptionError, SourceError
 from tests.raft.logs import add, indexes, make_log
 from tests.raft.writer import Batch, FileWriter

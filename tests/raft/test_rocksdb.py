@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from bkctl.cluster.raft.log import RaftLog, StoreKey
-from bkctl.cluster.raft.rocksdb import PinnedRaftRocks
+from bkctl.cluster.raft_log.log import RaftLog, StoreKey
+from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import locate
 from tests.raft.logs import data, indexes, state

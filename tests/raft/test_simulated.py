@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.engine import PinnedRaftEngine, RaftEngineLog
-from bkctl.cluster.raft.log_file import FileId, LogFile, PlainFile, Queue, parse_name
-from bkctl.cluster.raft.replay import Replay
-from bkctl.cluster.raft.table import RegionTable, place_of
-from bkctl.cluster.raft.walk import Walk
+from bkctl.cluster.raft_log.batch_replay import Replay
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
+from bkctl.cluster.raft_log.file_scan import Walk
+from bkctl.cluster.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
+from bkctl.cluster.raft_log.region_index import RegionTable, place_of
 from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.plain import Region, State, files, read_log
 from tests.raft.simulator import KEYS, Simulator

@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from bkctl.cluster.raft.table import HoleError, RegionTable, place_of, split_place
+from bkctl.cluster.raft_log.region_index import HoleError, RegionTable, place_of, split_place
 
 
 def table(keep: int | None = None) -> RegionTable:

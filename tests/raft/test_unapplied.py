@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.cluster.raft import unapplied
+from bkctl.cluster.raft_apply import unapplied
 from bkctl.codec.memcomparable import encode as encode_key
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.mvcc.keys import encode_ts

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.cluster.raft import search, walk
-from bkctl.cluster.raft.log_file import LogFile, PlainFile, parse_name
-from bkctl.cluster.raft.walk import Walk
+from bkctl.cluster.raft_log import batch_search as search
+from bkctl.cluster.raft_log import file_scan as walk
+from bkctl.cluster.raft_log.file_scan import Walk
+from bkctl.cluster.raft_log.log_file import LogFile, PlainFile, parse_name
 from bkctl.errors import CorruptionError
 from tests.raft.writer import Batch, FileWriter
 

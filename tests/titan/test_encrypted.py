@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.cluster.raft.encrypted_kv import EncryptedKv
+from bkctl.cluster.raft_apply.encrypted_kv import EncryptedKv
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.keys import versioned_key
 from bkctl.store.datadir.layout import locate

@@ -26,7 +26,7 @@ from bkctl.backup.distributed.opening import Readers, how_to_start, open_remote,
 from bkctl.backup.distributed.remote import RemoteAgent, RemoteSource
 from bkctl.backup.distributed.scheduler import DaskWorker, Scheduler, WorkerLostError, beside
 from bkctl.backup.task import BackupTask, RangeJob
-from bkctl.cluster.raft.open_store import OpenStore
+from bkctl.cluster.open_store import OpenStore
 from bkctl.cluster.stores import Stores, options_of
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent

@@ -15,8 +15,8 @@ from bkctl.backup.distributed.cluster_file import ClusterStore
 from bkctl.backup.distributed.remote import RemoteAgent, RemoteSource, close_agents, difference
 from bkctl.backup.distributed.scheduler import RESOURCE, DaskWorker, Scheduler
 from bkctl.backup.task import RangeJob
-from bkctl.cluster.choice import Choice
-from bkctl.cluster.election import Each, Election
+from bkctl.cluster.replica_choice import Choice
+from bkctl.cluster.replica_selection import Each, Election
 from bkctl.cluster.stores import Stores, no_raft_log
 from bkctl.errors import UsageError
 from bkctl.store.open_store import SourceOptions

@@ -15,8 +15,8 @@ from bkctl.backup.distributed.messages import Parcel, Question, Refused
 from bkctl.backup.distributed.scheduler import DaskWorker, Scheduler
 from bkctl.backup.distributed.store import WorkerStore
 from bkctl.backup.task import RangeJob
-from bkctl.cluster.choice import Choice
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import SourceError, UsageError
 from bkctl.regions.plan import BackupRange
 from bkctl.store.datadir.column_families import require_families

@@ -12,9 +12,9 @@ from bkctl.backup import changes
 from bkctl.backup.changes import Changes
 from bkctl.backup.orphans import refuse_forgotten_files
 from bkctl.backup.task import BackupTask, RangeJob
-from bkctl.cluster.raft.replayer import RaftReplayer
-from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.cluster.raft.source import RaftSource
+from bkctl.cluster.raft_apply.replayer import RaftReplayer
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replayed_store import RaftSource
 from bkctl.mvcc.keys import decode_data_key
 from bkctl.mvcc.lock import parse_lock
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
@@ -26,7 +26,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class RemoteStoreFacts(Struct, frozen=True):
-    """What a store that is ready says of itself; see `bkctl.cluster.raft.open_store.OpenStore`."""
+    """What a store that is ready says of itself; see `bkctl.cluster.open_store.OpenStore`."""
 
     ident: StoreIdent
     path: Path

@@ -17,8 +17,8 @@ from typing import Protocol
 from bkctl.backup.fleet.quorum import Quorum
 from bkctl.backup.fleet.state import PartState
 from bkctl.backup.wait import Timeout
-from bkctl.cluster.election import Candidate
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replica_selection import Candidate
 from bkctl.errors import CancelledError
 
 _PAUSE_SECONDS = 2.0

@@ -25,9 +25,9 @@ from bkctl.backup.follow import Base
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.resume import check_same_settings, claim_info, settings_of
 from bkctl.backup.scope import Scope
-from bkctl.cluster.election import Candidate
-from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.cluster.raft.source import RaftSource
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.archive.names import PART_SETTING, default_backup_name

@@ -1,6 +1,6 @@
 """The election among stores that are not all available: by the states that their parts recorded.
 
-It is that of `bkctl.cluster.election`, held by files: each part applies its own log as far as what
+It is that of `bkctl.cluster.replica_selection`, held by files: each part applies its own log as far as what
 is recorded decides, and records what came of it. It has ended once nothing that is recorded
 decides more than its store has applied. A log that was recorded later than others is as good:
 raft's rules hold for logs as of any moments, and so for all that was acknowledged before the first
@@ -17,8 +17,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.fleet.state import PartState
-from bkctl.cluster.choice import Choice, ReplicaCandidate, choose
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
+from bkctl.cluster.replica_choice import Choice, ReplicaCandidate, choose
 from bkctl.repository.archive.checkpoint import FinishedRange
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.contents import parse_origin

@@ -12,7 +12,7 @@
 `settings` is the SHA-256 of those that the backup was begun with. Keys are encoded ones, in
 hexadecimal; `voters` and `outgoing` are stores' ids with spaces between them, `peers` and
 `merge_target` pairs of numbers with a colon. `decided` is the conf_ver of the peers who decided
-that all of the log counts (`bkctl.cluster.election`), null where nobody did.
+that all of the log counts (`bkctl.cluster.replica_selection`), null where nobody did.
 
 Anyone may have written such an object: it is read within bounds, and each field as what it must be.
 """
@@ -26,7 +26,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field, structs
 
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.json_struct import Count, FieldError, convert, read_struct
 from bkctl.errors import CorruptionError
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key

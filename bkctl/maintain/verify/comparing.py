@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.request import RegionMapLoader
-from bkctl.cluster.raft.replica_status import refuse_troubled
+from bkctl.cluster.raft_apply.replica_status import refuse_troubled
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores, open_stores
 from bkctl.codec.memcomparable import encode

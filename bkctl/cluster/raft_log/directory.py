@@ -19,7 +19,14 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from bkctl.cluster.raft.log_file import FileId, LogFile, LogFileReader, OpenFile, Queue, parse_name
+from bkctl.cluster.raft_log.log_file import (
+    FileId,
+    LogFile,
+    LogFileReader,
+    OpenFile,
+    Queue,
+    parse_name,
+)
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.datadir.open_and_link import allow_descriptors
 

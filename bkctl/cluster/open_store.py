@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
 
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
@@ -14,7 +14,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class OpenStore(Protocol):
-    """A store, pinned and with its logs applied; see `bkctl.cluster.raft.source.RaftSource`.
+    """A store, pinned and with its logs applied; see `bkctl.cluster.replayed_store.RaftSource`.
 
     Paths of the view are those of the machine that the store is on: `place` says which.
     """

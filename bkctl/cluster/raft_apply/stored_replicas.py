@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from bkctl.cluster.raft.kv import KvStore
-from bkctl.cluster.raft.log_position import initial_apply_state
-from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, Replica
+from bkctl.cluster.raft_apply.kv import KvStore
+from bkctl.cluster.raft_apply.log_position import initial_apply_state
+from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, Replica
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from bkctl.cluster.raft.replayer import RaftReplayer, data_dir_of
-from bkctl.cluster.raft.replica_status import ReplicaStatus
-from bkctl.cluster.raft.replicas import APPLY_END, APPLY_START, RAFT, was_applied
+from bkctl.cluster.raft_apply.replayer import RaftReplayer, data_dir_of
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.stored_replicas import APPLY_END, APPLY_START, RAFT, was_applied
 from bkctl.errors import SourceError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import Source, SourceOptions

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from bkctl.cluster.raft.batch import (
+from bkctl.cluster.raft_log.batch import (
     CHECKSUM_SIZE,
     HEADER,
     BatchHeader,
@@ -25,14 +25,14 @@ from bkctl.cluster.raft.batch import (
     read_header,
     read_items,
 )
-from bkctl.cluster.raft.log_file import (
+from bkctl.cluster.raft_log.batch_search import checksum, find_batch
+from bkctl.cluster.raft_log.log_file import (
     MAX_HEADER_SIZE,
     FileFormat,
     LogFile,
     is_unfinished_header,
     read_format,
 )
-from bkctl.cluster.raft.search import checksum, find_batch
 from bkctl.errors import CorruptionError
 
 _WINDOW = 4 << 20

@@ -10,7 +10,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bkctl.cluster.raft.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
+from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.errors import WorkerDiedError
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.layout import StoreLayout
@@ -22,8 +22,8 @@ from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.applying import Applying
-    from bkctl.cluster.raft.replica_status import ReplicaStatus
+    from bkctl.cluster.raft_apply.apply_process import Applying
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.store.encryption.dictionary import AtRestPlace
 
 
@@ -66,7 +66,7 @@ class RaftReplayer(Replayer):
 
     def pinned(self, view: PinnedView) -> None:
         if self.place is not None:
-            from bkctl.cluster.raft.applying import PinLog
+            from bkctl.cluster.raft_apply.apply_process import PinLog
 
             point_in_time = self._options.point_in_time
             self._ask(PinLog(self.place, view.folder, view.is_live, point_in_time, self._at_rest))
@@ -93,7 +93,7 @@ class RaftReplayer(Replayer):
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
         """Apply the raft log, see ApplyLog for what is `decided`; give what came of each region."""
-        from bkctl.cluster.raft.applying import ApplyLog
+        from bkctl.cluster.raft_apply.apply_process import ApplyLog
 
         batches = self._ask(ApplyLog(self._options.raft_log, decided or {}))
         # Of a region that comes again, the last counts.
@@ -103,7 +103,7 @@ class RaftReplayer(Replayer):
 
     def finish(self) -> None:
         """Have all of it written into SST files of the view."""
-        from bkctl.cluster.raft.applying import Finish
+        from bkctl.cluster.raft_apply.apply_process import Finish
 
         self._ask(Finish())
         self._helper.close()
@@ -112,7 +112,7 @@ class RaftReplayer(Replayer):
         self._helper.close()
 
     def _read(self, *, tells: bool) -> list[Any]:
-        from bkctl.cluster.raft.applying import ReadLog
+        from bkctl.cluster.raft_apply.apply_process import ReadLog
 
         imports, options = self._data_dir / "import", self._options
         return self._ask(
@@ -136,6 +136,6 @@ def data_dir_of(db_dir: Path) -> Path:
 
 
 def _make() -> Applying:
-    from bkctl.cluster.raft.applying import Applying
+    from bkctl.cluster.raft_apply.apply_process import Applying
 
     return Applying()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.cluster.raft.log_file import Queue, parse_name
+from bkctl.cluster.raft_log.log_file import Queue, parse_name
 from bkctl.codec import toml_text
 from bkctl.errors import SourceError
 

@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 
 
 class ReplicaCandidate(Struct, frozen=True):

@@ -9,8 +9,8 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from bkctl.cluster.raft.log import command_of
-from bkctl.cluster.raft.writes import WRITE
+from bkctl.cluster.raft_apply.write_commands import WRITE
+from bkctl.cluster.raft_log.log import command_of
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
@@ -18,7 +18,7 @@ from bkctl.errors import CorruptionError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from bkctl.cluster.raft.log import RaftLog
+    from bkctl.cluster.raft_log.log import RaftLog
     from bkctl.codec.proto import eraftpb_pb2
 
 _MOST = 4096

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bkctl.cluster.raft.batch import (
+from bkctl.cluster.raft_log.batch import (
     CHECKSUM_SIZE,
     HEADER,
     BatchHeader,
@@ -26,12 +26,12 @@ from bkctl.cluster.raft.batch import (
     read_items,
     read_spans,
 )
-from bkctl.cluster.raft.directory import LogFiles
-from bkctl.cluster.raft.log import RaftLog, StoreKey, parse_entry, parse_state
-from bkctl.cluster.raft.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
-from bkctl.cluster.raft.replay import Replay
-from bkctl.cluster.raft.table import RegionTable, place_of, split_place
-from bkctl.cluster.raft.walk import Walk
+from bkctl.cluster.raft_log.batch_replay import Replay
+from bkctl.cluster.raft_log.directory import LogFiles
+from bkctl.cluster.raft_log.file_scan import Walk
+from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
+from bkctl.cluster.raft_log.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
+from bkctl.cluster.raft_log.region_index import RegionTable, place_of, split_place
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.folders import making_files

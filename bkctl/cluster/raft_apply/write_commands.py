@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from bkctl.cluster.raft.kv import KvStore
-from bkctl.cluster.raft.region import ContradictionError, RejectedError, Replica
+from bkctl.cluster.raft_apply.kv import KvStore
+from bkctl.cluster.raft_apply.replica import ContradictionError, RejectedError, Replica
 from bkctl.codec.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
 
 DEFAULT, WRITE = "default", "write"

@@ -18,8 +18,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from bkctl.cluster.raft.batch import CLEAN, COMPACT, DELETE, ENTRIES, PUT, Item
-from bkctl.cluster.raft.table import HoleError, RegionTable
+from bkctl.cluster.raft_log.batch import CLEAN, COMPACT, DELETE, ENTRIES, PUT, Item
+from bkctl.cluster.raft_log.region_index import HoleError, RegionTable
 from bkctl.errors import CorruptionError
 
 _GROUP_KEY = b"__\x01"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from bkctl.cluster.raft.region import (
+from bkctl.cluster.raft_apply.replica import (
     MERGING,
     NORMAL,
     TOMBSTONE,

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from bkctl.cluster.choice import Choice, choose
-from bkctl.cluster.raft.replica_status import ReplicaStatus
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replica_choice import Choice, choose
 from bkctl.errors import UsageError
 from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Candidate(Protocol):
-    """A store in an election, wherever it is: see `bkctl.cluster.raft.replayer.RaftReplayer`."""
+    """A store in an election, wherever it is: see `bkctl.cluster.raft_apply.replayer.RaftReplayer`."""
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Who the store is, and where each of its regions stands by its raft log."""

@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
-from bkctl.cluster.raft.apply import Applier, ApplyProgress, HowFar
-from bkctl.cluster.raft.engine import PinnedRaftEngine
-from bkctl.cluster.raft.locate import EnginePlace, RocksPlace
-from bkctl.cluster.raft.log import PinnedRaftLog, RaftLog, StoreKey
-from bkctl.cluster.raft.log_file import LogFileReader, OpenFile, PlainFile
-from bkctl.cluster.raft.log_position import LogPosition, find_stand
-from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
-from bkctl.cluster.raft.replica_status import ReplicaStatus, status_of_replica
-from bkctl.cluster.raft.replicas import Replicas
-from bkctl.cluster.raft.rocksdb import PinnedRaftRocks
+from bkctl.cluster.raft_apply.apply import Applier, ApplyProgress, HowFar
+from bkctl.cluster.raft_apply.log_position import LogPosition, find_stand
+from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus, status_of_replica
+from bkctl.cluster.raft_apply.stored_replicas import Replicas
+from bkctl.cluster.raft_log.engine import PinnedRaftEngine
+from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace
+from bkctl.cluster.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
+from bkctl.cluster.raft_log.log_file import LogFileReader, OpenFile, PlainFile
+from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.store.datadir.layout import locate
@@ -38,7 +38,7 @@ from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import IDENT_KEY, StoreIdent, parse_store_ident
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.kv import KvStore
+    from bkctl.cluster.raft_apply.kv import KvStore
     from bkctl.process.folders import PrivateFolder
     from bkctl.store.encryption.dictionary import AtRest, AtRestPlace
 
@@ -235,10 +235,10 @@ def _deciding(usual: HowFar, decided: Mapping[int, int]) -> HowFar:
 
 def _open_kv(request: ReadLog, at_rest: AtRest | None) -> KvStore:
     if at_rest is None:
-        from bkctl.cluster.raft.rocks_kv import RocksKv
+        from bkctl.cluster.raft_apply.rocks_kv import RocksKv
 
         return RocksKv(request.folder, request.source)
-    from bkctl.cluster.raft.encrypted_kv import EncryptedKv
+    from bkctl.cluster.raft_apply.encrypted_kv import EncryptedKv
 
     return EncryptedKv(request.folder, request.source, at_rest.open)
 

@@ -17,14 +17,14 @@ from typing import Any
 
 from msgspec import Struct
 
-from bkctl.cluster.raft import admin
-from bkctl.cluster.raft.kv import KvStore
-from bkctl.cluster.raft.log import RaftLog, command_of
-from bkctl.cluster.raft.log_position import LogPosition, find_stand, initial_apply_state
-from bkctl.cluster.raft.region import ContradictionError, RejectedError, Replica
-from bkctl.cluster.raft.replicas import Replicas
-from bkctl.cluster.raft.unapplied import complete_through
-from bkctl.cluster.raft.writes import FindSst, Writer
+from bkctl.cluster.raft_apply import admin_commands as admin
+from bkctl.cluster.raft_apply.kv import KvStore
+from bkctl.cluster.raft_apply.log_position import LogPosition, find_stand, initial_apply_state
+from bkctl.cluster.raft_apply.replica import ContradictionError, RejectedError, Replica
+from bkctl.cluster.raft_apply.stored_replicas import Replicas
+from bkctl.cluster.raft_apply.unapplied import complete_through
+from bkctl.cluster.raft_apply.write_commands import FindSst, Writer
+from bkctl.cluster.raft_log.log import RaftLog, command_of
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.errors import CorruptionError
 
@@ -38,7 +38,7 @@ class ApplyProgress(Struct):
 
     `log_position` is None where there was no log to apply. `trouble` says why not all could be
     applied that had to be. Up to `agreed`, what was applied is what a merge carried. `through`
-    tells of the entries that were not applied: see `bkctl.cluster.raft.unapplied`.
+    tells of the entries that were not applied: see `bkctl.cluster.raft_apply.unapplied`.
     """
 
     replica: Replica

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.cluster.raft.log import RaftLog
-from bkctl.cluster.raft.region import RAFT_INIT_LOG_INDEX, Replica
+from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, Replica
+from bkctl.cluster.raft_log.log import RaftLog
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 

@@ -12,7 +12,7 @@ import zlib
 
 import numpy as np
 
-from bkctl.cluster.raft.batch import (
+from bkctl.cluster.raft_log.batch import (
     CHECKSUM_SIZE,
     COMMAND_ITEM,
     ENTRIES_ITEM,
@@ -20,7 +20,7 @@ from bkctl.cluster.raft.batch import (
     LZ4,
     VALUE_ITEM,
 )
-from bkctl.cluster.raft.log_file import LogFile
+from bkctl.cluster.raft_log.log_file import LogFile
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.cluster.raft.region import MERGING, TOMBSTONE, Replica
+from bkctl.cluster.raft_apply.replica import MERGING, TOMBSTONE, Replica
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 
 if TYPE_CHECKING:
-    from bkctl.cluster.raft.apply import ApplyProgress
+    from bkctl.cluster.raft_apply.apply import ApplyProgress
 
 
 class Completeness(str, Enum):

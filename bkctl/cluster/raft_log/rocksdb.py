@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from bkctl.cluster.raft.log import RaftLog, StoreKey, parse_entry, parse_state
+from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import StoreLayout

@@ -1,0 +1,1 @@
+"""Apply committed Raft log entries to a store snapshot, as TiKV does when it starts."""

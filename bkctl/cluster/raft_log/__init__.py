@@ -1,0 +1,1 @@
+"""Read a store's Raft log from Raft Engine or from RocksDB."""
