@@ -63,7 +63,7 @@ from bkctl.backup.workers import backup_workers
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
-from bkctl.mvcc.content import ContentHash
+from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.repository.archive.backup_dir import BackupDir

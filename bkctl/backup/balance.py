@@ -13,7 +13,7 @@ from itertools import accumulate
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange, to_raw_key
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from bkctl.cluster.open_store import OpenStore
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.mvcc.keys import TS_SIZE, decode_ts
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.archive.coverage import KeyRange, KeySet

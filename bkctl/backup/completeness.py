@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.archive.coverage import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.archive.through import Through
 from bkctl.store.datadir.last_write import state_of_files

@@ -20,10 +20,10 @@ from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask
 from bkctl.backup.writer import BackupWriter
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.entries import EntryBatch, EntrySegment
-from bkctl.mvcc.keys import TS_SIZE, decode_data_key
-from bkctl.mvcc.long_values import LongValues
-from bkctl.mvcc.table_cuts import by_part
+from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
+from bkctl.mvcc.entries.table_boundaries import by_part
+from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
+from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.regions.plan import BackupRange
 from bkctl.tidb.tablecodec import TablePart
 

@@ -18,13 +18,13 @@ from bkctl.backup.range_files import RangeFiles
 from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask, RangeOutput
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.mvcc.batch import timestamps_of
-from bkctl.mvcc.changed_scan import ChangedScanner, OtherPastError
-from bkctl.mvcc.decide import Decider
-from bkctl.mvcc.key_sum import SIZE as KEY_SUM_SIZE
-from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.lock import DecidedLock
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.entries.key_digest import SIZE as KEY_SUM_SIZE
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.scan.changed_scan import ChangedScanner, OtherPastError
+from bkctl.mvcc.scan.lock_resolution import Decider
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.chain_records import ChainRecords
 from bkctl.storage.base import Storage

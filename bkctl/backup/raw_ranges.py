@@ -15,9 +15,9 @@ from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask
 from bkctl.backup.writer import RawWriter
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.changed_scan import ChangedRawScanner
-from bkctl.mvcc.content import ContentHash
-from bkctl.mvcc.raw import RawScanner
+from bkctl.mvcc.entries.raw_digest import ContentHash
+from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
+from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.chain_records import ChainRecords
 from bkctl.store.datadir.store_ident import has_plain_keys

@@ -20,7 +20,7 @@ from bkctl.backup.failure import RangeFailure
 from bkctl.backup.run import RunResult
 from bkctl.backup.wait import Again, Timeout, wait_for_locks
 from bkctl.errors import BkctlError, ClusterError
-from bkctl.mvcc.lock import WHAT_TO_DO
+from bkctl.mvcc.format.lock import WHAT_TO_DO
 
 if TYPE_CHECKING:
     from bkctl.security import Tls

@@ -28,7 +28,7 @@ from bkctl.backup.task import (
     StorageUsed,
 )
 from bkctl.errors import NoBaseError
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange

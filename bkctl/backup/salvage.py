@@ -21,7 +21,7 @@ from bkctl.backup.spans import keys_span
 from bkctl.backup.wait import LOCKED, joined
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.mvcc.lost_keys import raw_keys_between
+from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.archive.coverage import KeyRange, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from bkctl.backup.scope import Scope
     from bkctl.backup.spans import Span
     from bkctl.cluster.open_store import OpenStore
-    from bkctl.mvcc.lost_keys import Interval
-    from bkctl.mvcc.lost_values import LostValues
+    from bkctl.mvcc.check.lost_keys import Interval
+    from bkctl.mvcc.check.lost_values import LostValues
     from bkctl.regions.plan import BackupRange
     from bkctl.store.snapshot.damaged_files import LostKeys
 
@@ -121,7 +121,7 @@ def _find_values(
     is_cancelled: Callable[[], bool],
 ) -> Iterator[UncoveredKeys]:
     """The keys whose values in `default` are lost, or in its blob files, of which all are read."""
-    from bkctl.mvcc.lost_values import LostValues
+    from bkctl.mvcc.check.lost_values import LostValues
 
     # What leads to a value may lie before it: its commit_ts is greater than its start_ts.
     is_plain = scope.has_plain_keys
@@ -151,7 +151,7 @@ def _find_values(
 
 
 def _finder() -> Callable[[LostValues], Iterator[list[Interval]]]:
-    from bkctl.mvcc.lost_values import find_lost_values
+    from bkctl.mvcc.check.lost_values import find_lost_values
 
     return find_lost_values
 

@@ -20,8 +20,8 @@ from bkctl.backup.planning import may_have_schemas_in
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
-from bkctl.mvcc.write import DELETE, PUT, WriteRecord, parse_write
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
+from bkctl.mvcc.format.write import DELETE, PUT, WriteRecord, parse_write
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import TablePart

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
     from bkctl.backup.saver import PendingFile, Saver
     from bkctl.codec.cipher import Cipher
-    from bkctl.mvcc.entries import EntryBatch
-    from bkctl.mvcc.lock import DecidedLock
-    from bkctl.mvcc.long_values import LongValues
-    from bkctl.mvcc.raw import RawLayout
+    from bkctl.mvcc.entries.entry_batch import EntryBatch
+    from bkctl.mvcc.format.lock import DecidedLock
+    from bkctl.mvcc.scan.default_cf_values import LongValues
+    from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
     from bkctl.repository.archive.meta import BackupFile
@@ -114,7 +114,7 @@ class BackupTask(Struct, frozen=True):
     @property
     def raw_layout(self) -> RawLayout:
         """How raw pairs are laid out, and which of them count."""
-        from bkctl.mvcc.raw import RawLayout
+        from bkctl.mvcc.scan.raw_scan import RawLayout
 
         return RawLayout(self.api_version, self.start_ts, self.end_ts)
 
@@ -194,7 +194,7 @@ class RangeAdvanced(Struct, frozen=True):
 class RangeDone(Struct, frozen=True):
     """A range is saved, in these files (none where nothing was visible, or `is_unchanged`).
 
-    `content` is the sum of the keys that it shows (`bkctl.mvcc.key_sum`), empty if not known.
+    `content` is the sum of the keys that it shows (`bkctl.mvcc.entries.key_digest`), empty if not known.
     """
 
     number: int

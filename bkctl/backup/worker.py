@@ -27,8 +27,8 @@ from bkctl.backup.task import (
     StorageUsed,
 )
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.mvcc.decide import DecidedLocks, Decider, LockDecider
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.process import heartbeat
 from bkctl.process.events import PhaseSeconds
 from bkctl.process.shortage import what_failed

@@ -13,11 +13,11 @@ import numpy as np
 from bkctl.backup.saver import PendingFile, Saver
 from bkctl.backup.task import BackupTask
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.content import ContentHash
-from bkctl.mvcc.entries import EntrySegment, account_long
-from bkctl.mvcc.keys import TS_SIZE, decode_data_key
-from bkctl.mvcc.raw import account_raw
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.entries.entry_batch import EntrySegment, account_long
+from bkctl.mvcc.entries.raw_digest import ContentHash
+from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
+from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.meta import ANY_TIME, BackupFile, open_end
 from bkctl.repository.archive.names import backup_file_name

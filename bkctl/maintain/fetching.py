@@ -27,8 +27,8 @@ from msgspec import Struct
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
 from bkctl.maintain.local_files import FilesAtHand
 from bkctl.maintain.verify.file import Finding
-from bkctl.mvcc.entry_bounds import EntryBounds
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.check.entry_bounds import EntryBounds
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE, lets_group_read
 from bkctl.process.shortage import advice_on, reason_of

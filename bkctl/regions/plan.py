@@ -29,7 +29,7 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
     `start_key` and `end_key` are encoded keys as the region map has them; an empty one is no bound.
     Made by `Progress.forward`, which has checked that they decode. With `takes_all`, an incremental
     backup reads it in full: what it builds on does not have it. One that `is_compared` is held
-    against what that has, as timestamps do not tell what changed (`bkctl.mvcc.changed_scan`).
+    against what that has, as timestamps do not tell what changed (`bkctl.mvcc.scan.changed_scan`).
     `view` is the number of the store that it is read from, where there are several. `as_of` tells
     what state of it is read where that matters (`bkctl.backup.completeness`,
     `bkctl.backup.fleet.state`). `content` is the hash of the raw pairs that a chain has of it

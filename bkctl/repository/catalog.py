@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.names import (
     LATEST,

@@ -19,7 +19,7 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, decode_data_key
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import plain_reader

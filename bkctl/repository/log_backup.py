@@ -18,7 +18,7 @@ from msgspec import Struct
 from bkctl.codec.stream import ByteStream
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.messages import fields_of
 from bkctl.repository.archive.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME

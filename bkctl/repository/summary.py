@@ -26,7 +26,7 @@ from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.archive.backup_dir import DELETED_FIELD, BackupDir
 from bkctl.repository.archive.coverage import KeySet
 from bkctl.repository.archive.encrypted_meta import EncryptedMetaError, key_problem

@@ -25,7 +25,7 @@ from bkctl.backup.gc_hold import GcHold
 from bkctl.backup.resolve_locks import LivingCluster
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.progress import Advance, Passage
-from bkctl.mvcc.keys import MAX_TS, split_versioned
+from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet

@@ -9,8 +9,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.maintain.verify.file import WRITE
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, TS_SIZE
-from bkctl.mvcc.table_notes import SizeNotes, VersionNotes
+from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.restore.new_records import RecordFile
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader

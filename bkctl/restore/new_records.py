@@ -17,8 +17,8 @@ from msgspec import Struct
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.maintain.verify.file import DEFAULT, WRITE
-from bkctl.mvcc.keys import versioned_key
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.sst.write.writer import Compression, SstWriter
 
 PIECE_BYTES = 64 << 20

@@ -13,8 +13,8 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.maintain.verify.file import WRITE
-from bkctl.mvcc.keys import TS_SIZE
-from bkctl.mvcc.write import DELETE, PUT, parse_write
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.catalog import open_backup
 from bkctl.restore.plan import RestorePlan

@@ -13,9 +13,9 @@ from pathlib import Path
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.raw import account_raw
-from bkctl.mvcc.write import parse_write
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.write import parse_write
+from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.sst.write.writer import Compression, SstWriter
 from tests.archive.made_backups import Record
 

@@ -11,9 +11,9 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.maintain.verify.backup import check_description
 from bkctl.maintain.verify.file import Finding, PairCheck, pairs_of
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.keys import versioned_key
-from bkctl.mvcc.write import parse_write
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.format.write import parse_write
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.sst.write.writer import Compression, SstWriter

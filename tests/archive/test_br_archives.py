@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.proto import backup_pb2
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import parse_written, table_prefix
 from examples.tikv_store import TikvStore

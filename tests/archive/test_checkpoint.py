@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.archive.checkpoint import (
     FinishedRange,
     keep_checkpoints,

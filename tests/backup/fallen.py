@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bkctl.codec.memcomparable import encode
-from bkctl.mvcc.keys import encode_ts
+from bkctl.mvcc.format.keys import encode_ts
 from tests.archive.made_backups import write_record
 from tests.backup.nights import at
 from tests.cluster.commands import Command, Entry, Peer, Region, Write

@@ -13,7 +13,7 @@ from itertools import count
 from rocksdict import AccessType, Options, Rdict
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 
 ROWS = 5000
 

@@ -13,7 +13,7 @@ from bkctl.backup.proof import Proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose
-from bkctl.mvcc.keys import decode_ts, versioned_key
+from bkctl.mvcc.format.keys import decode_ts, versioned_key
 from bkctl.repository.archive.report import Report
 from bkctl.repository.reading import open_chain
 from bkctl.storage.url import open_storage, parse_storage

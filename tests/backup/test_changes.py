@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from bkctl.backup import changes
 from bkctl.backup.changes import Changes, find_changes
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, decode_ts, versioned_key
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts, versioned_key
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, whole_key_space

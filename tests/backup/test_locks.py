@@ -11,7 +11,7 @@ from bkctl.backup import replan, stored_safe_point
 from bkctl.backup.backup import take_backup
 from bkctl.backup.wait import Timeout
 from bkctl.commands.region_options import load_region_map
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore

@@ -17,7 +17,7 @@ import pytest
 from bkctl.backup import proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
-from bkctl.mvcc.keys import encode_ts
+from bkctl.mvcc.format.keys import encode_ts
 from bkctl.store.datadir.store_ident import API_V2
 from examples.tikv_store import TikvStore
 from tests.backup.fallen import Log, collected, made, region, write

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup import ranges
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.region_map import RegionMap
 from tests.backup.nights import Nights, at
 from tests.lives.inline import inline

@@ -16,8 +16,8 @@ import pytest
 from bkctl.backup.backup import take_backup
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.archive.checkpoint import read_checkpoints
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from bkctl.backup.contents import cut_by_sums
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.key_sum import KeySum
+from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.archive.coverage import Content, KeyRange

@@ -19,8 +19,8 @@ from bkctl.commands.benchmark.stores import (
     make_store,
     region_map_of,
 )
-from bkctl.mvcc.keys import split_versioned
-from bkctl.mvcc.write import PUT, parse_write
+from bkctl.mvcc.format.keys import split_versioned
+from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import RegionMap

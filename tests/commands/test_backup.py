@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.ui.output import exact
 from examples.tikv_store import TikvStore
 from tests.commands.console import Outcome, bkctl

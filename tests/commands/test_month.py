@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import compose
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, split_versioned
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore

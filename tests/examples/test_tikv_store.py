@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import UsageError
-from bkctl.mvcc.lock import parse_lock
+from bkctl.mvcc.format.lock import parse_lock
 from bkctl.regions import pd
 from bkctl.regions.local_state import load_regions
 from bkctl.store.datadir.store_ident import StoreIdent, parse_store_ident

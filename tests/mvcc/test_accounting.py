@@ -16,7 +16,7 @@ from bkctl.codec.crc64 import crc64, xored_crcs
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.accounting import Accounting
+from bkctl.mvcc.entries.accounting import Accounting
 
 CHECK = 0x995DC9BBDF1939FA
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.backup_entries import (
+from bkctl.mvcc.check.backup_entries import (
     DefaultChecker,
     EntryChecker,
     RawChecker,
@@ -16,8 +16,8 @@ from bkctl.mvcc.backup_entries import (
     WriteChecker,
     long_value_keys,
 )
-from bkctl.mvcc.entry_bounds import EntryBounds
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.check.entry_bounds import EntryBounds
+from bkctl.mvcc.format.keys import versioned_key
 
 BOUNDS = EntryBounds(b"b", b"y", 10, 100)
 Record = tuple[bytes, bytes]

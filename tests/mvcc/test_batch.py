@@ -11,9 +11,14 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.batch import DamagedRecordError, VersionKeys, WriteRecords, with_timestamps
-from bkctl.mvcc.keys import MAX_TS, encode_ts, versioned_key
-from bkctl.mvcc.write import WriteRecord, parse_write
+from bkctl.mvcc.format.keys import MAX_TS, encode_ts, versioned_key
+from bkctl.mvcc.format.version_batch import (
+    DamagedRecordError,
+    VersionKeys,
+    WriteRecords,
+    with_timestamps,
+)
+from bkctl.mvcc.format.write import WriteRecord, parse_write
 from tests.soak import rounds
 
 timestamps = st.one_of(

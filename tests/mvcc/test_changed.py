@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, NoBaseError
-from bkctl.mvcc.changed_records import RAW_PAIRS, WRITES, ChangedRecords, Form
-from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, Form
 from tests.archive.made_backups import write_record
 from tests.soak import rounds
 

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, KeyIsLockedError
-from bkctl.mvcc.decide import LockDecider
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, split_versioned
-from bkctl.mvcc.lock import DecidedLock
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.scan.lock_resolution import LockDecider
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore

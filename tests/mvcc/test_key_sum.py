@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.key_sum import SIZE, KeySum
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.entries.key_digest import SIZE, KeySum
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.sst.read.batch_decoder import decode_blocks
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from tests.sst.test_columns import block_of

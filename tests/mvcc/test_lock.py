@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import MAX_TS
-from bkctl.mvcc.lock import parse_lock
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.mvcc.format.lock import parse_lock
 
 
 def lock(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc import long_values
+from bkctl.mvcc.scan import default_cf_values as long_values
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.batch_scan import ColumnScan

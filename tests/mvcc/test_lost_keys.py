@@ -7,8 +7,8 @@ import random
 import pytest
 
 from bkctl.codec.memcomparable import encode
-from bkctl.mvcc.keys import versioned_key
-from bkctl.mvcc.lost_keys import raw_keys_between
+from bkctl.mvcc.check.lost_keys import raw_keys_between
+from bkctl.mvcc.format.keys import versioned_key
 from tests.soak import rounds
 
 pytestmark = pytest.mark.thorough

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
-from bkctl.mvcc.lost_values import LostValues, find_lost_values
+from bkctl.mvcc.check.lost_values import LostValues, find_lost_values
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView

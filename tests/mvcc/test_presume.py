@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
-from bkctl.mvcc.keys import TS_SIZE, versioned_key
-from bkctl.mvcc.presume import End, presume_end
+from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
+from bkctl.mvcc.scan.lock_inference import End, presume_end
 
 START = 100
 

@@ -11,9 +11,9 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.keys import MAX_TS
-from bkctl.mvcc.raw import RawLayout, RawScanner, account_raw
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner, account_raw
 from bkctl.store.datadir.store_ident import API_V1TTL, API_V2
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.raw_value import RawValue, parse_raw_value
+from bkctl.mvcc.format.raw_value import RawValue, parse_raw_value
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 
 EXPIRY = (1_700_000_000).to_bytes(8, "big")

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
-from bkctl.mvcc import long_values
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.entries import account_long
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, split_versioned, versioned_key
-from bkctl.mvcc.scan import EntryScanner
-from bkctl.mvcc.write import PUT, parse_write
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.entries.entry_batch import account_long
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned, versioned_key
+from bkctl.mvcc.format.write import PUT, parse_write
+from bkctl.mvcc.scan import default_cf_values as long_values
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.process import heartbeat
 from bkctl.process.shared import Heartbeats
 from bkctl.store.db.database import Database

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc.entries import EntryBatch, EntrySegment
-from bkctl.mvcc.table_cuts import by_part
+from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
+from bkctl.mvcc.entries.table_boundaries import by_part
 from tests.tidb.made import eb, number
 
 

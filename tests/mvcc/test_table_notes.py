@@ -7,9 +7,9 @@ import random
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.mvcc import table_notes
-from bkctl.mvcc.keys import MAX_TS, versioned_key
-from bkctl.mvcc.table_notes import SizeNotes, VersionNotes
+from bkctl.mvcc.entries import sst_properties as table_notes
+from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
+from bkctl.mvcc.format.keys import MAX_TS, versioned_key
 
 _Record = tuple[bytes, bytes]
 

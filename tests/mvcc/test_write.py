@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.write import DELETE, LOCK, PUT, ROLLBACK, parse_write
+from bkctl.mvcc.format.write import DELETE, LOCK, PUT, ROLLBACK, parse_write
 
 
 def test_a_put_with_a_short_value() -> None:

@@ -19,7 +19,7 @@ from rocksdict import WriteBatch
 
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from tests.raft.apply_local import open_kv
 from tests.raft.apply_model import Peer, Region, encode
 from tests.raft.live_writer import LiveWriter

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.cluster.raft_apply.rocks_kv import RocksKv
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView

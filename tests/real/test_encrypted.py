@@ -20,7 +20,7 @@ from bkctl.codec.cipher import Cipher
 from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.region_options import load_region_map
 from bkctl.errors import BkctlError
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.sst.write.writer import Compression
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_database import EncryptedDatabase

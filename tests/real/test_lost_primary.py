@@ -8,7 +8,7 @@ import pytest
 from rocksdict import AccessType, BlockBasedOptions, Options, Rdict
 
 from bkctl.codec.memcomparable import encode
-from bkctl.mvcc.keys import split_versioned
+from bkctl.mvcc.format.keys import split_versioned
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.format.manifest import read_manifest
 from tests.commands.console import bkctl

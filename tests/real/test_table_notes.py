@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.mvcc.table_notes import SizeNotes, VersionNotes
+from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns

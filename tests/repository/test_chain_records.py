@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX, decode_ts
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
 from bkctl.repository.catalog import read_catalog
 from bkctl.repository.chain_records import ChainRecords
 from bkctl.repository.reading import open_chain

@@ -18,7 +18,7 @@ import pytest
 from bkctl.errors import DamagedBackupError, StorageError, UsageError
 from bkctl.maintain.fetching import How
 from bkctl.maintain.progress import FetchProgress
-from bkctl.mvcc.keys import decode_data_key
+from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import RestoreResult, plan_restore, restore
 from bkctl.storage.local import LocalStorage

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.archive.report import Report, StoreLineage
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.open_store import Source, SourceOptions

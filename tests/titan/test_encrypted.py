@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.cluster.raft_apply.encrypted_kv import EncryptedKv
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions

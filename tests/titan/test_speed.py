@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.entries import account_long
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.entries.entry_batch import account_long
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView

@@ -17,10 +17,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.errors import BkctlError, CorruptionError
-from bkctl.mvcc import long_values
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.keys import versioned_key
-from bkctl.mvcc.raw import RawLayout, RawScanner
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.mvcc.scan import default_cf_values as long_values
+from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
 from bkctl.store.datadir import open_and_link as pinning
 from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.store_ident import API_V1

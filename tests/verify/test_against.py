@@ -19,7 +19,7 @@ from bkctl.maintain.verify.against import (
 from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
 from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
 from bkctl.maintain.verify.tally import KeyDifference
-from bkctl.mvcc.keys import versioned_key
+from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError
 from bkctl.maintain.verify.file import HashingReader, PairCheck, pairs_of
-from bkctl.mvcc.keys import encode_ts, versioned_key
+from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.storage.local import LocalStorage
 from tests.archive.made_backups import MadeBackup, Record, check_files, existing, put, write_record
 from tests.backup.helpers import backup, files_of

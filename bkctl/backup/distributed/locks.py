@@ -12,10 +12,10 @@ from collections.abc import Iterable, Sequence
 from bkctl.backup.distributed.remote import RemoteSource
 from bkctl.backup.routes import Routes
 from bkctl.backup.spans import by_view, span_of
-from bkctl.mvcc.decide import LockDecider
-from bkctl.mvcc.keys import decode_data_key
-from bkctl.mvcc.lock import DecidedLock, parse_lock
-from bkctl.mvcc.presume import Home
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.mvcc.format.lock import DecidedLock, parse_lock
+from bkctl.mvcc.scan.lock_inference import Home
+from bkctl.mvcc.scan.lock_resolution import LockDecider
 from bkctl.regions.plan import BackupRange
 
 
@@ -44,7 +44,7 @@ def decide_locks(
 ) -> RemoteLockDecisions:
     """Decide the locks that block a snapshot in ranges; those that nobody can are left out.
 
-    `routes` are where keys count, in a dead cluster (`bkctl.mvcc.presume`).
+    `routes` are where keys count, in a dead cluster (`bkctl.mvcc.scan.lock_inference`).
     """
     decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
     decided: list[list[DecidedLock]] = []

@@ -15,8 +15,8 @@ from bkctl.backup.task import BackupTask, RangeJob
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
-from bkctl.mvcc.keys import decode_data_key
-from bkctl.mvcc.lock import parse_lock
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.mvcc.format.lock import parse_lock
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.regions.plan import BackupRange
 from bkctl.store.datadir.store_ident import StoreIdent

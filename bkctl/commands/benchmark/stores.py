@@ -25,8 +25,8 @@ from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings
 from bkctl.codec.tso import compose
 from bkctl.commands.benchmark import mixed_rows
-from bkctl.mvcc.batch import with_timestamps
-from bkctl.mvcc.keys import TS_SIZE
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.format.version_batch import with_timestamps
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.build.create import NewStore
 from bkctl.store.datadir.store_ident import IDENT_KEY

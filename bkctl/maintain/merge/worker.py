@@ -21,8 +21,8 @@ from bkctl.backup.worker import Emit, close_opened, run_job
 from bkctl.errors import BkctlError, CancelledError, CorruptionError
 from bkctl.maintain.fetching import FileFetcher, ReadyFile
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange
-from bkctl.mvcc.entry_bounds import EntryBounds
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.check.entry_bounds import EntryBounds
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import making_files

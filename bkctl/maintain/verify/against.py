@@ -35,8 +35,8 @@ from bkctl.maintain.verify.feeds import (
 from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
 from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
 from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, KeyDifference
-from bkctl.mvcc.entry_bounds import EntryBounds
-from bkctl.mvcc.keys import TS_SIZE, decode_data_key
+from bkctl.mvcc.check.entry_bounds import EntryBounds
+from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.store.db.database import Database
 

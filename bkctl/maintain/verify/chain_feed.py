@@ -16,7 +16,7 @@ from operator import itemgetter
 
 from bkctl.maintain.verify.differences import Chunk
 from bkctl.maintain.verify.feeds import BackupFeed, Feed, bound_of
-from bkctl.mvcc.keys import TS_SIZE
+from bkctl.mvcc.format.keys import TS_SIZE
 
 Record = tuple[bytes, bytes]
 _Newest = dict[bytes, tuple[int, bytes, bytes]]

@@ -19,7 +19,7 @@ from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
 from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Doubt, Layer
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import check_key
 from bkctl.repository.archive.meta import BackupFile, BackupMeta

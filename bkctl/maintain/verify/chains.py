@@ -19,9 +19,9 @@ from bkctl.maintain.verify.feeds import BackupDamagedError, file_chunks
 from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
 from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
 from bkctl.maintain.verify.tally import DifferenceCounter, KeyDifference
-from bkctl.mvcc.keys import TS_SIZE, decode_ts
-from bkctl.mvcc.raw_value import parse_raw_value
-from bkctl.mvcc.write import DELETE, PUT, parse_write
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.mvcc.format.raw_value import parse_raw_value
+from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.store.datadir.store_ident import API_V1, expired_by
 from bkctl.store.db.database import Database

@@ -24,7 +24,7 @@ from bkctl.maintain.verify.backup import Description
 from bkctl.maintain.verify.chain_plan import Chain, ChainPlan
 from bkctl.maintain.verify.file import DEFAULT, WRITE
 from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end
 from bkctl.repository.archive.backup_dir import BackupDir

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.write import parse_write
+from bkctl.mvcc.format.write import parse_write
 
 NOT_IN_BACKUP = "missing in the backup"
 NOT_IN_STORE = "missing in the store"

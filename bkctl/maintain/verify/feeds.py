@@ -12,10 +12,10 @@ from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.differences import Chunk
 from bkctl.maintain.verify.file import Finding
 from bkctl.maintain.verify.segments import SnapshotSpec
-from bkctl.mvcc.decide import DecidedLocks
-from bkctl.mvcc.keys import TS_SIZE
-from bkctl.mvcc.raw import RawLayout, RawScanner
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.mvcc.scan.lock_resolution import DecidedLocks
+from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.entry_bounds import EntryBounds
+from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile
@@ -30,8 +30,8 @@ from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 if TYPE_CHECKING:
     # Imported where the deep level needs them: they bring numpy, and hashing alone does not.
     from bkctl.codec.cipher import Cipher
-    from bkctl.mvcc.accounting import Accounting
-    from bkctl.mvcc.backup_entries import EntryChecker, References
+    from bkctl.mvcc.check.backup_entries import EntryChecker, References
+    from bkctl.mvcc.entries.accounting import Accounting
 
 WRITE, DEFAULT = "write", "default"
 _CHUNK = 1 << 20
@@ -188,7 +188,7 @@ class PairCheck:
             self._check_counts(file, checker.accounting)
 
     def _checker(self, file: BackupFile) -> EntryChecker | None:
-        from bkctl.mvcc.backup_entries import DefaultChecker, RawChecker, WriteChecker
+        from bkctl.mvcc.check.backup_entries import DefaultChecker, RawChecker, WriteChecker
 
         bounds = EntryBounds(
             file.start_key,
@@ -223,7 +223,7 @@ class PairCheck:
 
     def _check_references(self) -> None:
         from bkctl.maintain.verify.references import unmatched_values
-        from bkctl.mvcc.backup_entries import References
+        from bkctl.mvcc.check.backup_entries import References
 
         nothing = References()
         wanted = self._references.get(WRITE, nothing)

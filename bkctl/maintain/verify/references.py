@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.backup_entries import long_value_keys
-from bkctl.mvcc.keys import TS_SIZE, split_versioned
+from bkctl.mvcc.check.backup_entries import long_value_keys
+from bkctl.mvcc.format.keys import TS_SIZE, split_versioned
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.encryption import plain_reader
 from bkctl.repository.archive.meta import BackupFile

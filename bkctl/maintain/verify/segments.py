@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.file import DEFAULT
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys

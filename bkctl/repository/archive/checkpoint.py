@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.repository.archive.names import CHECKPOINT_FOLDER
 from bkctl.storage.base import Storage, check_name, side_by_side

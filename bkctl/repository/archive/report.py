@@ -48,7 +48,7 @@ from msgspec import Meta, Struct, structs
 
 from bkctl.codec.json_struct import Count, Hex, read_struct
 from bkctl.codec.stream import ByteStream, read_bytes
-from bkctl.mvcc.lock import DecidedLock
+from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.archive.coverage import Content, CoveredKeys, UncoveredKeys
 from bkctl.repository.archive.coverage import KeyRange as KeyRange

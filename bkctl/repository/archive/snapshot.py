@@ -16,9 +16,9 @@ from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
-from bkctl.mvcc.raw_value import parse_raw_value
-from bkctl.mvcc.write import PUT, parse_write
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
+from bkctl.mvcc.format.raw_value import parse_raw_value
+from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.archive.backup_dir import BackupDir
 from bkctl.repository.archive.coverage import KeyRange, KeySet
 from bkctl.repository.archive.encryption import plain_reader

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import DamagedBackupError
-from bkctl.mvcc.keys import TS_SIZE
+from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.repository.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage

@@ -17,7 +17,7 @@ from bkctl.backup.run import BackupRun, FairShares, RunResult
 from bkctl.backup.spans import left_of
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
-from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.archive.coverage import KeyRange, KeySet

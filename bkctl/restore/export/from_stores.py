@@ -27,7 +27,7 @@ from bkctl.backup.stored_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_ahead
 from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
-from bkctl.mvcc.keys import DATA_PREFIX, MAX_TS
+from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.archive.coverage import KeySet, UncoveredKeys
 from bkctl.restore.export.place import check_apart_from_stores

@@ -13,9 +13,9 @@ import numpy as np
 from bkctl.codec.escaped import escaped, in_hex
 from bkctl.codec.strings import I64, U64, ByteStrings
 from bkctl.codec.tso import LOGICAL_BITS
-from bkctl.mvcc.batch import timestamps_of
-from bkctl.mvcc.raw import Tails
-from bkctl.mvcc.raw_keys import raw_keys_of
+from bkctl.mvcc.format.raw_keys import raw_keys_of
+from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.scan.raw_scan import Tails
 from bkctl.store.datadir.store_ident import API_V1TTL, API_V2
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, Column, FieldType, Name, Table
 from bkctl.tidb.values.decode_column import LONGLONG, TIMESTAMP

@@ -15,12 +15,12 @@ import numpy as np
 from bkctl.backup.saver import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
-from bkctl.mvcc.batch import timestamps_of
-from bkctl.mvcc.entries import EntryBatch, EntrySegment
-from bkctl.mvcc.long_values import LongValues
-from bkctl.mvcc.raw import RawScanner
-from bkctl.mvcc.raw_keys import raw_keys_of
-from bkctl.mvcc.table_cuts import by_part
+from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
+from bkctl.mvcc.entries.table_boundaries import by_part
+from bkctl.mvcc.format.raw_keys import raw_keys_of
+from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.scan.default_cf_values import LongValues
+from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.archive.meta import BackupFile
 from bkctl.restore.export.arrays import TooNarrowError
 from bkctl.restore.export.columns import RowBatch

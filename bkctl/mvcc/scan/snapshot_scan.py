@@ -1,6 +1,6 @@
 """The entry scanner: what a snapshot at end_ts shows of a key range, in batches of 1,024 entries.
 
-It looks at locks, reads versions, has `bkctl.mvcc.picker` choose among them, and fetches long
+It looks at locks, reads versions, has `bkctl.mvcc.scan.visible_versions` choose among them, and fetches long
 values beside them.
 """
 
@@ -14,12 +14,12 @@ import numpy as np
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
-from bkctl.mvcc.decide import Decider, WithDecided, committed_records
-from bkctl.mvcc.entries import BATCH_LIMIT, EntryBatch, EntrySegment
-from bkctl.mvcc.keys import MAX_TS, decode_data_key
-from bkctl.mvcc.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
-from bkctl.mvcc.long_values import LongValues
-from bkctl.mvcc.picker import Picker
+from bkctl.mvcc.entries.entry_batch import BATCH_LIMIT, EntryBatch, EntrySegment
+from bkctl.mvcc.format.keys import MAX_TS, decode_data_key
+from bkctl.mvcc.format.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
+from bkctl.mvcc.scan.default_cf_values import LongValues
+from bkctl.mvcc.scan.lock_resolution import Decider, WithDecided, committed_records
+from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 

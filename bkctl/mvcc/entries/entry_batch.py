@@ -9,9 +9,9 @@ import numpy as np
 from msgspec import Struct, field
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
-from bkctl.mvcc.accounting import Accounting, raw_key_lengths
-from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.keys import TS_SIZE
+from bkctl.mvcc.entries.accounting import Accounting, raw_key_lengths
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.keys import TS_SIZE
 
 BATCH_LIMIT = 1024
 

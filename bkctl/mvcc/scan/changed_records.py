@@ -23,11 +23,11 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError, NoBaseError, StorageError
-from bkctl.mvcc.batch import VersionKeys
-from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.keys import TS_SIZE, decode_ts, encode_ts
-from bkctl.mvcc.raw import is_deletion
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.keys import TS_SIZE, decode_ts, encode_ts
+from bkctl.mvcc.format.version_batch import VersionKeys
+from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.mvcc.scan.raw_scan import is_deletion
 
 ENOUGH = 4096
 """So many records are gathered before they are given on."""

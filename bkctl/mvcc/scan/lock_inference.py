@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from bkctl.mvcc.keys import TS_SIZE, versioned_key
-from bkctl.mvcc.lock import PESSIMISTIC, Lock, parse_lock
+from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
+from bkctl.mvcc.format.lock import PESSIMISTIC, Lock, parse_lock
 from bkctl.store.scan.rocksdb_scan import RecordReader
 
 Home = Callable[[bytes], RecordReader | None]

@@ -15,8 +15,8 @@ import numpy as np
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.entries import EntrySegment
-from bkctl.mvcc.keys import about
+from bkctl.mvcc.entries.entry_batch import EntrySegment
+from bkctl.mvcc.format.keys import about
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues

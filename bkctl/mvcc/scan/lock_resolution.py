@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import (
+from bkctl.mvcc.format.keys import (
     MAX_TS,
     TS_SIZE,
     decode_data_key,
@@ -30,9 +30,9 @@ from bkctl.mvcc.keys import (
     encode_ts,
     versioned_key,
 )
-from bkctl.mvcc.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
-from bkctl.mvcc.presume import End, Home, presume_end
-from bkctl.mvcc.write import ROLLBACK, parse_write
+from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
+from bkctl.mvcc.format.write import ROLLBACK, parse_write
+from bkctl.mvcc.scan.lock_inference import End, Home, presume_end
 from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
 
 _BATCH = 256

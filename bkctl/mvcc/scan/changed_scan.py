@@ -8,19 +8,19 @@ import numpy as np
 
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import BkctlError
-from bkctl.mvcc.changed_records import (
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.write import DELETE, PUT
+from bkctl.mvcc.scan.changed_records import (
     ENOUGH,
     RAW_PAIRS,
     WRITES,
     ChangedRecords,
     RecordSource,
 )
-from bkctl.mvcc.decide import Decider
-from bkctl.mvcc.key_sum import KeySum
-from bkctl.mvcc.picker import DecidedKeys
-from bkctl.mvcc.raw import RawLayout, RawScanner
-from bkctl.mvcc.scan import EntryScanner
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.scan.lock_resolution import Decider
+from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.mvcc.scan.visible_versions import DecidedKeys
 from bkctl.store.db.database import Database
 
 _ANY_TIME = 1

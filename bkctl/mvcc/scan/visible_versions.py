@@ -4,7 +4,7 @@ For each user key, versions newest first: those after end_ts are skipped; a GC f
 end_ts, a Put or a Delete decides, and older versions no longer matter; Lock and Rollback records
 are passed over. A Put is emitted if it is newer than start_ts, a Delete too when incremental.
 
-What is read is looked at as columns (`bkctl.mvcc.batch`), some thousand versions at a time.
+What is read is looked at as columns (`bkctl.mvcc.format.version_batch`), some thousand versions at a time.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.batch import (
+from bkctl.mvcc.entries.entry_batch import EntrySegment
+from bkctl.mvcc.format.keys import TS_SIZE, about
+from bkctl.mvcc.format.version_batch import (
     DamagedRecordError,
     VersionKeys,
     WriteRecords,
     check_types,
     with_timestamps,
 )
-from bkctl.mvcc.entries import EntrySegment
-from bkctl.mvcc.keys import TS_SIZE, about
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.format.write import DELETE, PUT
 
 
 class DecidedKeys:

@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.batch import VersionKeys
-from bkctl.mvcc.keys import TS_SIZE, about
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.format.keys import TS_SIZE, about
+from bkctl.mvcc.format.version_batch import VersionKeys
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1TTL, API_V2, expired_by
 from bkctl.store.db.database import Database
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from bkctl.codec.strings import I64, ByteStrings, distinct
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import TS_SIZE
+from bkctl.mvcc.format.keys import TS_SIZE
 
 _GROUP = 9
 _FULL = 0xFF

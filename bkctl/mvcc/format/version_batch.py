@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, distinct, gather
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import MAX_TS, TS_SIZE
-from bkctl.mvcc.write import WRITE_TYPES, parse_write
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
+from bkctl.mvcc.format.write import WRITE_TYPES, parse_write
 
 _MIN_KEY = 1 + 9 + TS_SIZE
 _MAX_VARINT = 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
 
 class EntryBounds(Struct, frozen=True):

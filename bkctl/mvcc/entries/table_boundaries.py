@@ -14,8 +14,8 @@ from itertools import pairwise
 import numpy as np
 
 from bkctl.codec.strings import U8, ByteStrings, gather
-from bkctl.mvcc.entries import EntryBatch
-from bkctl.mvcc.keys import TS_SIZE, decode_data_key
+from bkctl.mvcc.entries.entry_batch import EntryBatch
+from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.tidb.tablecodec import TablePart, part_of
 
 _TABLES, _BEHIND_TABLES = b"zt", b"zu"

@@ -15,8 +15,8 @@ from __future__ import annotations
 import numpy as np
 
 from bkctl.codec.strings import I64, U64, ByteStrings, Mask
-from bkctl.mvcc.keys import MAX_TS, TS_SIZE
-from bkctl.mvcc.write import DELETE, PUT
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
+from bkctl.mvcc.format.write import DELETE, PUT
 
 _SIZE_STEP = 4 << 20
 _RECORDS_STEP = 40 << 10

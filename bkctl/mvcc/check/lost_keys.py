@@ -8,7 +8,7 @@ A damaged file tells of stored keys, cut short wherever its index needs no more 
 
 from __future__ import annotations
 
-from bkctl.mvcc.keys import DATA_END, DATA_PREFIX
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
 Interval = tuple[bytes, bytes]
 """Keys `[start, end)`."""

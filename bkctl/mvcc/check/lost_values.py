@@ -21,10 +21,10 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import DATA_PREFIX, TS_SIZE, decode_data_key, encode_ts
-from bkctl.mvcc.lock import PUT, parse_lock
-from bkctl.mvcc.lost_keys import Interval
-from bkctl.mvcc.scan import EntryScanner
+from bkctl.mvcc.check.lost_keys import Interval
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, decode_data_key, encode_ts
+from bkctl.mvcc.format.lock import PUT, parse_lock
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database

@@ -24,13 +24,13 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.accounting import Accounting
-from bkctl.mvcc.batch import VersionKeys, WriteRecords, with_timestamps
-from bkctl.mvcc.entries import account_long
-from bkctl.mvcc.entry_bounds import EntryBounds
-from bkctl.mvcc.keys import MAX_TS, TS_SIZE, decode_data_key
-from bkctl.mvcc.raw import RawLayout, Tails, account_raw
-from bkctl.mvcc.write import DELETE, PUT, parse_write
+from bkctl.mvcc.check.entry_bounds import EntryBounds
+from bkctl.mvcc.entries.accounting import Accounting
+from bkctl.mvcc.entries.entry_batch import account_long
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key
+from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords, with_timestamps
+from bkctl.mvcc.format.write import DELETE, PUT, parse_write
+from bkctl.mvcc.scan.raw_scan import RawLayout, Tails, account_raw
 from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 MAX_PROBLEMS = 1000

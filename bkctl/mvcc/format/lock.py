@@ -17,7 +17,7 @@ from msgspec import Struct, field
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
-from bkctl.mvcc.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS
 
 WHAT_TO_DO = (
     "; if the cluster lives, --pd has it end the transaction; else take an --end-ts below start_ts"
@@ -57,7 +57,7 @@ class DecidedLock(Struct, frozen=True, omit_defaults=True):
     """A lock whose transaction's end is known: raw user keys, TSOs.
 
     `commit_ts` is None where the transaction was rolled back. One that is presumed has no record:
-    its cluster is dead, and nobody can end it otherwise (`bkctl.mvcc.presume`).
+    its cluster is dead, and nobody can end it otherwise (`bkctl.mvcc.scan.lock_inference`).
     """
 
     key: Hex

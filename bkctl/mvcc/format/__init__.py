@@ -1,0 +1,1 @@
+"""TiKV's encodings of keys, write records, locks and RawKV values."""

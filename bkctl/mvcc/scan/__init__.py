@@ -1,0 +1,1 @@
+"""Scan a key range as of a timestamp, and resolve the locks in it."""
