@@ -83,9 +83,9 @@ _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,221}")
 # Cloud backends bring heavy clients, so each module is imported when it is first asked for. It
 # offers `open_storage(spec: StorageSpec) -> Storage`.
 _BACKENDS = {
-    "gcs": "bkctl.storage.gcs",
-    "s3": "bkctl.storage.s3",
-    "azblob": "bkctl.storage.azblob",
+    "gcs": "bkctl.storage.gcs.backend",
+    "s3": "bkctl.storage.s3.backend",
+    "azblob": "bkctl.storage.azure.backend",
 }
 _LIBRARIES = {
     "gcs": ("google-cloud-storage>=3.0",),

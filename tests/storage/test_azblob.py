@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from bkctl.errors import StorageError
-from bkctl.storage.azblob import AzureStorage
+from bkctl.storage.azure.backend import AzureStorage
 from bkctl.storage.base import AlreadyExistsError, TransientError
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage

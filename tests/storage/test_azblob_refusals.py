@@ -153,7 +153,7 @@ def test_options_that_cannot_be_meant_are_refused(options: str, match: str) -> N
 
 
 def test_a_missing_client_is_told_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "bkctl.storage.azblob", None)
+    monkeypatch.setitem(sys.modules, "bkctl.storage.azure.backend", None)
     with pytest.raises(UsageError, match="-m pip install 'azure-storage-blob>="):
         open_storage(parse_storage("azblob://bucket/p?account-name=a"))
 

@@ -10,8 +10,8 @@ import requests
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
-from bkctl.storage.file_part import FileBody, FilePart
-from bkctl.storage.gcs_client import Adapter
+from bkctl.storage.cloud.file_part import FileBody, FilePart
+from bkctl.storage.gcs.client import Adapter
 
 
 def problem(error: OSError | None) -> StorageError:

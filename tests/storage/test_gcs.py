@@ -13,7 +13,7 @@ from msgspec import structs
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import AlreadyExistsError, TransientError
-from bkctl.storage.gcs import GcsStorage, open_bucket
+from bkctl.storage.gcs.backend import GcsStorage, open_bucket
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import parse_storage

@@ -9,7 +9,7 @@ import pytest
 from google.auth.compute_engine import _metadata
 
 from bkctl.errors import UsageError
-from bkctl.storage.gcs import open_bucket
+from bkctl.storage.gcs.backend import open_bucket
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.servers import free_port

@@ -16,7 +16,7 @@ from bkctl.storage.base import (
     ObjectInfo,
     TransientError,
 )
-from bkctl.storage.failures import status_failure
+from bkctl.storage.cloud.failures import status_failure
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.storage.retry import RetryPolicy, RetryStorage

@@ -14,8 +14,8 @@ from bkctl.errors import StorageError
 from bkctl.storage.base import TEMPORARY_PREFIX, AlreadyExistsError, TransientError
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.s3 import S3Storage, open_bucket
-from bkctl.storage.s3_checks import encoded_crc32c, is_stored, whole_crc32c
+from bkctl.storage.s3.backend import S3Storage, open_bucket
+from bkctl.storage.s3.checks import encoded_crc32c, is_stored, whole_crc32c
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.servers import (

@@ -10,7 +10,7 @@ import pytest
 from botocore.awsrequest import AWSPreparedRequest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.storage.s3 import open_bucket
+from bkctl.storage.s3.backend import open_bucket
 from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.refusals import refused, retrying

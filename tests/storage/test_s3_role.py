@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.storage.base import TransientError
-from bkctl.storage.s3 import S3Storage, open_bucket
+from bkctl.storage.s3.backend import S3Storage, open_bucket
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import Answer

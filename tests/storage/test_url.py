@@ -153,7 +153,11 @@ def test_local_and_noop_are_opened(tmp_path: Path) -> None:
 
 
 def test_a_kind_that_is_not_installed_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("bkctl.storage.gcs", "bkctl.storage.s3", "bkctl.storage.azblob"):
+    for module in (
+        "bkctl.storage.gcs.backend",
+        "bkctl.storage.s3.backend",
+        "bkctl.storage.azure.backend",
+    ):
         monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(UsageError, match=r"s3://bucket/p.* -m pip install 'botocore>=[\d.]+'$"):
         open_storage(parse_storage("s3://bucket/p?access-key=x"))
@@ -166,9 +170,9 @@ def test_a_backend_is_found_by_its_module(monkeypatch: pytest.MonkeyPatch) -> No
         opened.append(spec)
         return NoopStorage()
 
-    backend = ModuleType("bkctl.storage.gcs")
+    backend = ModuleType("bkctl.storage.gcs.backend")
     backend.open_storage = open_recorded  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "bkctl.storage.gcs", backend)
+    monkeypatch.setitem(sys.modules, "bkctl.storage.gcs.backend", backend)
     spec = parse_storage("gcs://bucket/p")
     assert isinstance(open_storage(spec), NoopStorage)
     assert opened == [spec]

@@ -11,8 +11,8 @@ from typing import Any
 
 from botocore.exceptions import ClientError
 
-from bkctl.storage.s3_checks import encoded_crc32c, encoded_md5
-from bkctl.storage.s3_failures import status_of
+from bkctl.storage.s3.checks import encoded_crc32c, encoded_md5
+from bkctl.storage.s3.failures import status_of
 
 
 class SentChecksums:

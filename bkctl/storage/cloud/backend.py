@@ -31,13 +31,13 @@ from bkctl.storage.base import (
     folder_parts,
     not_found,
 )
-from bkctl.storage.cloud_options import chunk_size_option
-from bkctl.storage.cloud_upload import Identity, UnfinishedUpload
-from bkctl.storage.cloud_upload import Upload as Upload
-from bkctl.storage.cloud_upload import UploadLostError as UploadLostError
-from bkctl.storage.file_part import FilePart
+from bkctl.storage.cloud.file_part import FilePart
+from bkctl.storage.cloud.options import chunk_size_option
+from bkctl.storage.cloud.retention import retention_option
+from bkctl.storage.cloud.upload import Identity, UnfinishedUpload
+from bkctl.storage.cloud.upload import Upload as Upload
+from bkctl.storage.cloud.upload import UploadLostError as UploadLostError
 from bkctl.storage.limit import TokenBucket
-from bkctl.storage.retention import retention_option
 from bkctl.storage.url import StorageSpec
 
 # Up to this a file is sent out of memory.

@@ -40,13 +40,18 @@ from azure.storage.blob import (
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError, UsageError
-from bkctl.storage.azblob_client import open_container
-from bkctl.storage.azblob_upload import BlockUpload
+from bkctl.storage.azure.client import open_container
+from bkctl.storage.azure.upload import BlockUpload
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
-from bkctl.storage.cloud_options import check_options
-from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
-from bkctl.storage.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.failures import (
+    TRANSIENT_STATUSES,
+    damaged,
+    network_failure,
+    status_failure,
+)
+from bkctl.storage.cloud.options import check_options
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import StorageSpec
 

@@ -16,7 +16,7 @@ import certifi
 
 from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
-from bkctl.storage.retention import retention_option
+from bkctl.storage.cloud.retention import retention_option
 from bkctl.storage.url import StorageSpec
 
 _OF_SYSTEMS = (

@@ -22,8 +22,8 @@ from requests.adapters import HTTPAdapter
 from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_small
 from bkctl.storage.base import failure
-from bkctl.storage.cloud_options import ca_option
-from bkctl.storage.file_part import BLOCK, FileBody
+from bkctl.storage.cloud.file_part import BLOCK, FileBody
+from bkctl.storage.cloud.options import ca_option
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.url import StorageSpec
 

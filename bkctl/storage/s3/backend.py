@@ -28,13 +28,13 @@ from bkctl.storage.base import (
     changed,
     not_found,
 )
-from bkctl.storage.claims import alone_with
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
-from bkctl.storage.failures import damaged
+from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.claims import alone_with
+from bkctl.storage.cloud.failures import damaged
+from bkctl.storage.cloud.retention import COMPLIANCE
 from bkctl.storage.limit import ThrottledBody
-from bkctl.storage.retention import COMPLIANCE
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.s3_checks import (
+from bkctl.storage.s3.checks import (
     CRC32C_METADATA,
     encode,
     encoded_crc32c,
@@ -44,11 +44,11 @@ from bkctl.storage.s3_checks import (
     part_of,
     whole_crc32c,
 )
-from bkctl.storage.s3_client import is_amazon, open_client
-from bkctl.storage.s3_failures import LACKING, ExpiredTokenError, is_lacking, reporting, status_of
-from bkctl.storage.s3_lock import check_bucket, kept_until
-from bkctl.storage.s3_sums import SentChecksums
-from bkctl.storage.s3_upload import MIN_PART_SIZE, MultipartUpload
+from bkctl.storage.s3.checksums import SentChecksums
+from bkctl.storage.s3.client import is_amazon, open_client
+from bkctl.storage.s3.failures import LACKING, ExpiredTokenError, is_lacking, reporting, status_of
+from bkctl.storage.s3.object_lock import check_bucket, kept_until
+from bkctl.storage.s3.upload import MIN_PART_SIZE, MultipartUpload
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:

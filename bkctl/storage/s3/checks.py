@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from bkctl.codec.crc32c import crc32c
-from bkctl.storage.cloud import Stored
+from bkctl.storage.cloud.backend import Stored
 
 CRC32C_METADATA = "bkctl-crc32c"
 

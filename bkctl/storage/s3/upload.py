@@ -19,11 +19,11 @@ from botocore.exceptions import ClientError
 from msgspec import Struct
 
 from bkctl.storage.base import failure
-from bkctl.storage.cloud import Stored, UploadLostError
-from bkctl.storage.failures import damaged
-from bkctl.storage.file_part import FilePart
-from bkctl.storage.s3_checks import encoded_crc32c, is_stored
-from bkctl.storage.s3_sums import SentChecksums
+from bkctl.storage.cloud.backend import Stored, UploadLostError
+from bkctl.storage.cloud.failures import damaged
+from bkctl.storage.cloud.file_part import FilePart
+from bkctl.storage.s3.checks import encoded_crc32c, is_stored
+from bkctl.storage.s3.checksums import SentChecksums
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client

@@ -20,8 +20,8 @@ from azure.storage.blob import BlobBlock, BlobClient
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.storage.base import failure
-from bkctl.storage.cloud import UploadLostError
-from bkctl.storage.file_part import FilePart
+from bkctl.storage.cloud.backend import UploadLostError
+from bkctl.storage.cloud.file_part import FilePart
 
 _WHAT = "cannot be uploaded"
 

@@ -26,14 +26,14 @@ from botocore.session import Session
 
 from bkctl.errors import UsageError
 from bkctl.storage.base import failure
-from bkctl.storage.cloud_options import (
+from bkctl.storage.cloud.options import (
     ca_option,
     check_options,
     endpoint_option,
     timeouts_option,
 )
-from bkctl.storage.s3_checks import encoded_md5
-from bkctl.storage.s3_failures import late_credentials, reporting
+from bkctl.storage.s3.checks import encoded_md5
+from bkctl.storage.s3.failures import late_credentials, reporting
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:

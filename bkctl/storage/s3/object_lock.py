@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 from botocore.exceptions import ClientError
 
 from bkctl.storage.base import failure
-from bkctl.storage.retention import COMPLIANCE
-from bkctl.storage.s3_failures import LACKING, reporting, status_of
+from bkctl.storage.cloud.retention import COMPLIANCE
+from bkctl.storage.s3.failures import LACKING, reporting, status_of
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client

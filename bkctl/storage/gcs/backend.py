@@ -36,17 +36,22 @@ from google.cloud.storage.exceptions import DataCorruption
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
-from bkctl.storage.cloud import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
-from bkctl.storage.cloud_options import ca_option, check_options, endpoint_option, timeouts_option
-from bkctl.storage.failures import TRANSIENT_STATUSES, damaged, network_failure, status_failure
-from bkctl.storage.gcs_client import (
+from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
+from bkctl.storage.cloud.failures import (
+    TRANSIENT_STATUSES,
+    damaged,
+    network_failure,
+    status_failure,
+)
+from bkctl.storage.cloud.options import ca_option, check_options, endpoint_option, timeouts_option
+from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.gcs.client import (
     Adapter,
     emulator_endpoint,
     open_anonymous_session,
     open_session,
 )
-from bkctl.storage.gcs_upload import CHUNK_MULTIPLE, Session, SessionUpload
-from bkctl.storage.retention import COMPLIANCE, KEPT, Retention
+from bkctl.storage.gcs.upload import CHUNK_MULTIPLE, Session, SessionUpload
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import StorageSpec
 

@@ -27,7 +27,7 @@ from azure.identity import DefaultAzureCredential
 from azure.storage.blob import ContainerClient
 
 from bkctl.errors import UsageError
-from bkctl.storage.cloud_options import ca_option, endpoint_option, timeouts_option
+from bkctl.storage.cloud.options import ca_option, endpoint_option, timeouts_option
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.url import StorageSpec
 

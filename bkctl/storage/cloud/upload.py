@@ -8,7 +8,7 @@ from typing import BinaryIO, Protocol
 from msgspec import Struct
 
 from bkctl.storage.base import TransientError
-from bkctl.storage.file_part import FilePart
+from bkctl.storage.cloud.file_part import FilePart
 
 
 class Identity(Struct, frozen=True):

@@ -23,7 +23,7 @@ from botocore.parsers import ResponseParserError
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.failures import damaged, network_failure, status_failure
+from bkctl.storage.cloud.failures import damaged, network_failure, status_failure
 
 _TRANSIENT_CODES = frozenset(
     {

@@ -27,9 +27,9 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
 from bkctl.process.shortage import reason_of
 from bkctl.storage.base import TransientError, failure
-from bkctl.storage.cloud import Stored, UploadLostError
-from bkctl.storage.failures import status_failure
-from bkctl.storage.file_part import FileBody, FilePart
+from bkctl.storage.cloud.backend import Stored, UploadLostError
+from bkctl.storage.cloud.failures import status_failure
+from bkctl.storage.cloud.file_part import FileBody, FilePart
 
 CHUNK_MULTIPLE = 256 << 10
 

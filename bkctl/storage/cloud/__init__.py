@@ -1,0 +1,1 @@
+"""The logic that all object stores share."""
