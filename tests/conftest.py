@@ -23,10 +23,10 @@ os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 # A developer's own emulator must not receive the requests of tests.
 os.environ.pop("STORAGE_EMULATOR_HOST", None)
 
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupMeta
-from bkctl.repository.archive.names import META_NAME
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
 from examples.make_store import Made, make_store, region_map_of
 from tests import forked
 from tests.archive.br_rules import problems_of

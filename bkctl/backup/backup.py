@@ -66,13 +66,13 @@ from bkctl.errors import StorageError
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import remove_checkpoints
-from bkctl.repository.archive.coverage import Content, KeyRange
-from bkctl.repository.archive.names import default_backup_name
-from bkctl.repository.archive.report import Report
-from bkctl.repository.archive.table_keys import keys_to_back_up
-from bkctl.repository.lock import RepositoryLock, of_store, repository_lock
+from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
+from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END

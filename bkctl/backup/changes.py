@@ -23,7 +23,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source
 

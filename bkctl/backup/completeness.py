@@ -7,7 +7,7 @@
                            whose log has entries that were not applied: what they commit is missing
                            read past its commit index: has what perhaps never was committed
 
-`bkctl.repository.archive.through` says what comes of it.
+`bkctl.repository.backup_dir.recovery_point` says what comes of it.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.repository.archive.coverage import ALL_KEYS, CoveredKeys, KeyRange, KeySet
-from bkctl.repository.archive.through import Through
+from bkctl.repository.backup_dir.recovery_point import Through
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.store.datadir.last_write import state_of_files
 
 if TYPE_CHECKING:

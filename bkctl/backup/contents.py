@@ -6,7 +6,7 @@
     backup     |          |-new file-|           |          |   covers b and c in full
 
 What a backup covers in full takes the place of all that older ones have of it, so deletes need no
-records: see `bkctl.repository.coverage`.
+records: see `bkctl.repository.catalog.chain_coverage`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from msgspec.structs import replace
 from bkctl.backup.joining import JoinedRange
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.coverage import Content, CoveredKeys, KeyRange, KeySet
-from bkctl.repository.catalog import open_backup
-from bkctl.repository.coverage import chain_coverage, link_of
+from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.catalog.chain_coverage import chain_coverage, link_of
+from bkctl.repository.catalog.listing import open_backup
 
 if TYPE_CHECKING:
-    from bkctl.repository.summary import BackupSummary
+    from bkctl.repository.catalog.summary import BackupSummary
     from bkctl.storage.base import Storage
 
 

@@ -16,7 +16,13 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
-from bkctl.repository.archive.coverage import NO_KEYS, CoveredKeys, KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import (
+    NO_KEYS,
+    CoveredKeys,
+    KeyRange,
+    KeySet,
+    UncoveredKeys,
+)
 
 _GAP = "no region of the map covers them"
 

@@ -14,13 +14,18 @@ from msgspec import Struct, structs
 from bkctl.backup.contents import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import UsageError
-from bkctl.repository.archive.coverage import ALL_KEYS, NO_KEYS, Content, KeyRange, KeySet
-from bkctl.repository.archive.report import StoreLineage
-from bkctl.repository.archive.through import NOT_COMPLETE, Through
-from bkctl.repository.catalog import Catalog, read_catalog
-from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, read_links
-from bkctl.repository.presence import find_lacking
-from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
+from bkctl.repository.backup_dir.report import StoreLineage
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeyRange, KeySet
+from bkctl.repository.catalog.chain_coverage import (
+    ChainCoverage,
+    ChainLink,
+    chain_coverage,
+    read_links,
+)
+from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 

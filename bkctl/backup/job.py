@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.backup.spans import Span, finished_span, span_of
-from bkctl.repository.archive.names import CHECKPOINT_FOLDER
+from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 
 if TYPE_CHECKING:
     from bkctl.backup.cover import Cover
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
     from bkctl.process.events import Listener
     from bkctl.regions.plan import BackupRange, Plan
-    from bkctl.repository.archive.backup_dir import BackupDir
-    from bkctl.repository.archive.checkpoint import FinishedRange
-    from bkctl.repository.archive.coverage import UncoveredKeys
-    from bkctl.repository.archive.replica import ReplicaNote
-    from bkctl.repository.archive.report import StoreLineage
+    from bkctl.repository.backup_dir.checkpoint import FinishedRange
+    from bkctl.repository.backup_dir.directory import BackupDir
+    from bkctl.repository.backup_dir.report import StoreLineage
+    from bkctl.repository.backup_dir.report_replica import ReplicaNote
+    from bkctl.repository.backupmeta.key_set import UncoveredKeys
     from bkctl.storage.base import Storage
     from bkctl.store.format.manifest import LiveFile
     from bkctl.store.titan.manifest import BlobFileMeta

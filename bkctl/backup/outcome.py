@@ -21,10 +21,16 @@ from bkctl.backup.spans import span_of, whole_of
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
 from bkctl.regions.plan import to_raw_key
-from bkctl.repository.archive.coverage import ALL_KEYS, Content, KeySet, UncoveredKeys
-from bkctl.repository.archive.meta import BackupMeta, RawRange
-from bkctl.repository.archive.names import default_backup_name
-from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report, StoreLineage
+from bkctl.repository.backup_dir.report import (
+    KeyRange,
+    RangeCounts,
+    RangeError,
+    Report,
+    StoreLineage,
+)
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, Content, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.store.open_store import Source
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")

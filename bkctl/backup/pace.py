@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.repository.archive.pace import Pace, SlowRange, Took
+from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
 
 _FIRST_STEP = 0.25
 _MOST_STEPS = 120

@@ -20,9 +20,9 @@ from bkctl.cluster.stores import Stores
 from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, SourceError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.snapshot import BackupSnapshot
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V1

@@ -18,7 +18,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
-from bkctl.repository.archive.coverage import CoveredKeys, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.tablecodec import META, META_END

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.format.version_batch import timestamps_of
-from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.format.manifest import outline
 from bkctl.store.format.version_state import FAMILY, Newest

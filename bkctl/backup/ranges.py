@@ -26,7 +26,7 @@ from bkctl.mvcc.scan.changed_scan import ChangedScanner, OtherPastError
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.chain_records import ChainRecords
+from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
 from bkctl.store.db.range_files import holders_of

@@ -19,7 +19,7 @@ from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.chain_records import ChainRecords
+from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.db.database import Database
 

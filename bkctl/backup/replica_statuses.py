@@ -13,7 +13,7 @@ from bkctl.cluster.replica_choice import Choice
 from bkctl.errors import CorruptionError
 from bkctl.regions.check import Mismatch, learners
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.archive.replica import ReplicaNote
+from bkctl.repository.backup_dir.report_replica import ReplicaNote
 
 
 def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:

@@ -15,7 +15,7 @@ from bkctl.backup.wait import Timeout
 from bkctl.cluster.regions import RecordSource
 from bkctl.errors import UsageError
 from bkctl.regions.region_map import RegionMap, Skipped
-from bkctl.repository.archive.names import check_new_name
+from bkctl.repository.backupmeta.names import check_new_name
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions

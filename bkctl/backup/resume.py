@@ -25,14 +25,14 @@ from bkctl.backup.spans import Span, covers, finished_span
 from bkctl.codec.json_struct import decode
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import FinishedRange, keep_checkpoints, read_checkpoints
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.names import KEY_CHECK_SETTING, LOCK_NAME
-from bkctl.repository.archive.report import StoreLineage
-from bkctl.repository.holder import this_process
-from bkctl.repository.summary import Claim, parse_claim, settings_in
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, keep_checkpoints, read_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import StoreLineage
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
+from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
+from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import Storage, side_by_side
 from bkctl.store.open_store import Source
 

@@ -32,8 +32,8 @@ from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.coverage import Content, KeyRange, UncoveredKeys
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.key_set import Content, KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupFile
 
 DEFAULT_BATCH_SIZE = 8
 _POLL_SECONDS = 0.5

@@ -23,7 +23,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.repository.archive.coverage import KeyRange, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.open_store import Source
 from bkctl.store.snapshot.probe_process import store_died

@@ -25,7 +25,7 @@ from msgspec import Struct, structs
 from bkctl.errors import BkctlError
 from bkctl.process import heartbeat
 from bkctl.process.threads import Threads
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import TokenBucket

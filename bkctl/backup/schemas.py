@@ -16,11 +16,10 @@ from msgspec import structs
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile, BackupMeta, file_message
-from bkctl.repository.archive.snapshot import BackupSnapshot
-from bkctl.repository.archive.tables import (
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, file_message
+from bkctl.repository.backupmeta.table_meta import (
     FILES,
     MAX_INLINE_BYTES,
     MAX_SECRET_BYTES,
@@ -29,6 +28,7 @@ from bkctl.repository.archive.tables import (
     MetaWriter,
     TableNotes,
 )
+from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from bkctl.process import heartbeat
-from bkctl.repository.archive.names import CHECKPOINT_FOLDER
+from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.open_database import open_database
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from bkctl.mvcc.scan.raw_scan import RawLayout
     from bkctl.process.events import OperationCounts, PhaseSeconds
     from bkctl.regions.plan import BackupRange
-    from bkctl.repository.archive.meta import BackupFile
+    from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.sst.write.writer import Compression
     from bkctl.storage.url import StorageSpec
     from bkctl.store.db.database import Database

@@ -33,8 +33,8 @@ from bkctl.process import heartbeat
 from bkctl.process.events import PhaseSeconds
 from bkctl.process.shortage import what_failed
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.checkpoint import FinishedRange, write_checkpoints
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics
 from bkctl.storage.url import open_storage, writer_bucket

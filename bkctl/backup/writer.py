@@ -19,8 +19,8 @@ from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.meta import ANY_TIME, BackupFile, open_end
-from bkctl.repository.archive.names import backup_file_name
+from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, open_end
+from bkctl.repository.backupmeta.names import backup_file_name
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 

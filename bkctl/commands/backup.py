@@ -14,7 +14,7 @@ from bkctl.commands.watch import Watchers, watched
 from bkctl.errors import BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
-    from bkctl.repository.archive.report import Report
+    from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
 With --start-ts 0, the default, it is a full one; with a later --start-ts an incremental one: what
@@ -88,7 +88,7 @@ def backup(*, asked: BackupOptions) -> None:
 
 def _unbegun_report(asked: BackupOptions, begun: float, error: BkctlError) -> Report:
     """The report of a run whose options were no good."""
-    from bkctl.repository.archive.report import RangeError, Report
+    from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(
         name=asked.naming.name or "",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bkctl.codec.cipher import Cipher
-    from bkctl.repository.archive.report import RangeError, Report
+    from bkctl.repository.backup_dir.report import RangeError, Report
     from bkctl.storage.url import StorageSpec
 
 _NAME_HINT = (
@@ -105,9 +105,9 @@ def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) 
     if report.is_published:
         know_tables(storage, report.name, cipher)
         return
-    from bkctl.repository.archive.backup_dir import BackupDir
-    from bkctl.repository.archive.checkpoint import read_checkpoints
-    from bkctl.repository.archive.table_keys import tables_of_files
+    from bkctl.repository.backup_dir.checkpoint import read_checkpoints
+    from bkctl.repository.backup_dir.directory import BackupDir
+    from bkctl.repository.read.table_key_ranges import tables_of_files
     from bkctl.storage.url import open_storage
     from bkctl.tidb.schema.table_names import TableNames
 
@@ -139,7 +139,7 @@ def _log_replicas(report: Report) -> None:
 
 
 def _log_lost(report: Report) -> None:
-    from bkctl.repository.archive.coverage import KeySet
+    from bkctl.repository.backupmeta.key_set import KeySet
 
     keys = KeySet.of(each.keys for each in report.lost)
     reasons = list(dict.fromkeys(each.reason for each in report.lost))
@@ -151,7 +151,7 @@ def _log_lost(report: Report) -> None:
 
 
 def _log_uncovered(report: Report) -> None:
-    from bkctl.repository.archive.coverage import KeySet
+    from bkctl.repository.backupmeta.key_set import KeySet
 
     keys = KeySet.of(each.keys for each in report.uncovered)
     reasons = "; ".join(dict.fromkeys(each.reason for each in report.uncovered))

@@ -23,7 +23,7 @@ from bkctl.commands.signals import Stop, stop_on_signal
 from bkctl.commands.watch import Watch
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.ui import log
 from bkctl.ui.human import format_count
 from bkctl.ui.output import Page, print_json

@@ -19,7 +19,7 @@ from typing import Any
 
 from bkctl.commands.config import setting_in_file
 from bkctl.errors import BkctlError
-from bkctl.repository.archive.names import META_NAME
+from bkctl.repository.backupmeta.names import META_NAME
 
 # A name that means itself in every shell; others have to be typed.
 _PLAIN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.ui.output import OutputRows, Page, print_json_lists
 from bkctl.ui.tables import ClusterRow, print_cluster
 

@@ -13,7 +13,7 @@ from bkctl.commands.removing import DryRun, remove, tell_removal
 from bkctl.commands.repository_options import Repository, WaitLock
 
 if TYPE_CHECKING:
-    from bkctl.repository.prune import PrunePlan
+    from bkctl.repository.retention.prune import PrunePlan
 
 HELP = """\
 A backup that others build on stays, unless those are named too, or go with it by --with-dependents.
@@ -53,7 +53,7 @@ def delete(
     output: Output,
 ) -> None:
     """Delete backups."""
-    from bkctl.repository.deletion import plan_deletion
+    from bkctl.repository.retention.delete import plan_deletion
     from bkctl.ui.prunes import removal_document
 
     with repository.open(encryption.optional_cipher()) as storage:

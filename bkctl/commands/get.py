@@ -24,8 +24,8 @@ from bkctl.ui.output import Page, print_json
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from bkctl.repository.reading import Answer, ChainReader
-    from bkctl.repository.table_rows import Entry
+    from bkctl.repository.read.chain_reader import Answer, ChainReader
+    from bkctl.repository.read.row_decoder import Entry
 
 HELP = """\
 The key as it was at the backup's end, an incremental one being read with all it builds on. Which
@@ -93,7 +93,7 @@ def get(
     output: Output,
 ) -> None:
     """Read a key and say what is known of it."""
-    from bkctl.repository.reading import KeyState, open_chain
+    from bkctl.repository.read.chain_reader import KeyState, open_chain
     from bkctl.ui import answers
 
     if output.json and value_only:
@@ -149,7 +149,7 @@ def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
 
     Says of each table once why its rows are not shown.
     """
-    from bkctl.repository.table_rows import RowReader
+    from bkctl.repository.read.row_decoder import RowReader
 
     naming.use(reader.found_tables.names)
     told = set()

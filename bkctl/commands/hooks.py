@@ -23,7 +23,7 @@ from bkctl.ui import log, redaction
 from bkctl.ui.output import exact
 
 if TYPE_CHECKING:
-    from bkctl.repository.archive.report import Report
+    from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.outcome import CommandOutcome
 
 HOOK_SECONDS = 60.0

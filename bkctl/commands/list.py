@@ -37,7 +37,7 @@ def list_(
     *, backups: Backups, html: page_options.Html = None, encryption: Encryption, output: Output
 ) -> None:
     """List backups."""
-    from bkctl.repository.catalog import read_catalog
+    from bkctl.repository.catalog.listing import read_catalog
     from bkctl.ui import catalogs
 
     page_options.check_page(html)

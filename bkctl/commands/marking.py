@@ -13,7 +13,7 @@ from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.commands.repository_options import Backups
-    from bkctl.repository.archive.marks import Marks
+    from bkctl.repository.backup_dir.pins_tags import Marks
 
 Names = Annotated[
     list[str], typer.Argument(metavar="NAME...", help="Backups; latest is the newest.")
@@ -29,9 +29,9 @@ def mark(
     wait_lock: int | None = None,
 ) -> None:
     """Change the marks of backups that are finished, all of which must be there."""
-    from bkctl.repository.archive.marks import change_marks, changed
-    from bkctl.repository.catalog import open_backup, read_catalog
-    from bkctl.repository.lock import of_marks, repository_lock
+    from bkctl.repository.backup_dir.pins_tags import change_marks, changed
+    from bkctl.repository.catalog.listing import open_backup, read_catalog
+    from bkctl.repository.locking.lock import of_marks, repository_lock
 
     with backups.open() as storage:
         storage.list_folders()  # or the lock would make a mistyped directory

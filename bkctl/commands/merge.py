@@ -24,7 +24,7 @@ from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
-    from bkctl.repository.archive.report import Report
+    from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.output import Page
 
 HELP = """\

@@ -17,8 +17,8 @@ from bkctl.commands.repository_options import Backups, WaitLock
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.repository.prune import PrunePlan
-    from bkctl.repository.retention import RetentionPolicy
+    from bkctl.repository.retention.policy import RetentionPolicy
+    from bkctl.repository.retention.prune import PrunePlan
 
 HELP = """\
 A backup stays if one of the options keeps it, or if one that stays builds on it: no chain is
@@ -95,8 +95,8 @@ class Keep(OptionGroup, frozen=True):
 
     def policy(self) -> RetentionPolicy:
         """What they say together; UsageError where that is nothing."""
-        from bkctl.repository.archive.marks import check_tag
-        from bkctl.repository.retention import RetentionPolicy
+        from bkctl.repository.backup_dir.pins_tags import check_tag
+        from bkctl.repository.retention.policy import RetentionPolicy
 
         within = self.keep_within
         policy = RetentionPolicy(
@@ -144,7 +144,7 @@ def prune(
     output: Output,
 ) -> None:
     """Remove old backups and leftovers."""
-    from bkctl.repository.prune import plan_prune
+    from bkctl.repository.retention.prune import plan_prune
     from bkctl.ui.prunes import prune_document
 
     policy = keep.policy()

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
     from bkctl.regions.plan import Plan
-    from bkctl.repository.archive.coverage import KeySet
+    from bkctl.repository.backupmeta.key_set import KeySet
     from bkctl.store.open_store import SourceOptions
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.table_filter import TableFilter
@@ -214,8 +214,8 @@ def _choice_of(wanted: TableFilter | None, read_window: WindowReader | None) -> 
         return None
 
     def choose(schemas: SchemaReader) -> KeySet:
-        from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
-        from bkctl.repository.archive.table_keys import keys_to_back_up
+        from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+        from bkctl.repository.read.table_key_ranges import keys_to_back_up
 
         keys = ALL_KEYS if wanted is None else keys_to_back_up(schemas, wanted)
         if read_window is not None:

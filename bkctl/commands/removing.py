@@ -12,8 +12,8 @@ from bkctl.process import interrupts
 from bkctl.ui import log
 
 if TYPE_CHECKING:
-    from bkctl.repository.lock import RepositoryLock
-    from bkctl.repository.prune import PrunePlan
+    from bkctl.repository.locking.lock import RepositoryLock
+    from bkctl.repository.retention.prune import PrunePlan
     from bkctl.storage.base import Storage
 
 DryRun = Annotated[bool, options.option("--dry-run", help="Only say what would go, and why.")]
@@ -45,8 +45,8 @@ def remove(
     wait_lock: int | None = None,
 ) -> None:
     """Remove what the plan has, which is made once the repository's lock is held."""
-    from bkctl.repository.lock import repository_lock
-    from bkctl.repository.prune import carry_out
+    from bkctl.repository.locking.lock import repository_lock
+    from bkctl.repository.retention.prune import carry_out
     from bkctl.ui import output, prunes
 
     page = output.Page.of_stdout()

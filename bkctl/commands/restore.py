@@ -218,14 +218,14 @@ def _window(
     """
     keys.check_in_backup()  # what is wrong is told before anything is read
     if keys.named:
-        from bkctl.repository.reading import open_chain
+        from bkctl.repository.read.chain_reader import open_chain
 
         with backups.open(cipher) as storage:
             reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
             return keys.window_by(reader.named_keys(*keys.named))
     if keys.keyspace is None:
         return keys.window()
-    from bkctl.repository.catalog import read_catalog
+    from bkctl.repository.catalog.listing import read_catalog
 
     with backups.open(cipher) as storage:
         chain = read_catalog(storage).resolve(
@@ -289,7 +289,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
 
 
 def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
-    from bkctl.repository.archive.coverage import KeySet
+    from bkctl.repository.backupmeta.key_set import KeySet
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
     if plan.holes or plan.uncovered or plan.limited_to:

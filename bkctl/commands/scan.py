@@ -21,9 +21,9 @@ from bkctl.ui.keys import describe_key
 from bkctl.ui.output import OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
-    from bkctl.repository.archive.coverage import KeySet
-    from bkctl.repository.reading import ChainReader
-    from bkctl.repository.table_rows import Entry
+    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.row_decoder import Entry
 
 HELP = """\
 The keys of [--start-key, --end-key) as they were at the backup's end, in their order, --limit of
@@ -61,7 +61,7 @@ def scan(
     output: Output,
 ) -> None:
     """Read keys and print them."""
-    from bkctl.repository.reading import open_chain
+    from bkctl.repository.read.chain_reader import open_chain
 
     check_choice(backup, backups.at)
     keys.check_in_backup()  # what is wrong is told before anything is read
@@ -99,7 +99,7 @@ class _Found:
 
     def not_covered(self) -> KeySet:
         """What nobody knows of, as far as was read."""
-        from bkctl.repository.archive.coverage import KeyRange
+        from bkctl.repository.backupmeta.key_set import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)
         return missing.within(KeyRange(self._start, self.next_key or self._end))

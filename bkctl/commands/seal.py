@@ -22,7 +22,7 @@ from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.backup.fleet.seal import SealOutcome
-    from bkctl.repository.archive.report import Report
+    from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
 Its parts were taken by bkctl backup --part on the stores' machines. All must be of one cluster,
@@ -80,7 +80,7 @@ def seal(
 
 
 def _failed(name: str, begun: float, error: BkctlError) -> Report:
-    from bkctl.repository.archive.report import RangeError, Report
+    from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(
         name=name,

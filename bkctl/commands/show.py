@@ -42,7 +42,7 @@ def show(
     output: Output,
 ) -> None:
     """Show one backup."""
-    from bkctl.repository.details import inspect_backup
+    from bkctl.repository.read.details import inspect_backup
     from bkctl.ui import backups as pages
 
     page_options.check_page(html)

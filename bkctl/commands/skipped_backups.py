@@ -9,7 +9,7 @@ from bkctl.ui import log
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
     """Log a warning for each corrupt backup, and each warning about a backup of another scope."""
-    from bkctl.repository.catalog import skipped_warning
+    from bkctl.repository.catalog.listing import skipped_warning
 
     for name in corrupt_names:
         log.warning("damaged_backup", skipped_warning(name), name=name)

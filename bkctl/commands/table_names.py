@@ -18,9 +18,9 @@ def know_tables(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> N
 
     Where they cannot be read, keys are shown by numbers: what is to be said of them is no less.
     """
-    from bkctl.repository.catalog import open_backup
-    from bkctl.repository.details import named_tables
-    from bkctl.repository.reading import open_chain
+    from bkctl.repository.catalog.listing import open_backup
+    from bkctl.repository.read.chain_reader import open_chain
+    from bkctl.repository.read.details import named_tables
     from bkctl.storage.url import open_storage
     from bkctl.tidb.schema.table_names import TableNames
 

@@ -49,7 +49,7 @@ def tag(
     output: Output,
 ) -> None:
     """Change the tags of backups."""
-    from bkctl.repository.archive.marks import Marks, check_tag
+    from bkctl.repository.backup_dir.pins_tags import Marks, check_tag
 
     if not (add or remove or set_):
         raise UsageError("nothing to change; give --add, --remove or --set")

@@ -20,7 +20,7 @@ from bkctl.commands.store_options import SourceAccess
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
-from bkctl.repository.archive.names import LATEST
+from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui import log
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.keys import describe_key, with_names

@@ -23,7 +23,7 @@ from bkctl.ui import log
 if TYPE_CHECKING:
     from bkctl.commands.hook_options import Hooks
     from bkctl.process.events import Listener
-    from bkctl.repository.archive.report import Report
+    from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.metrics import RunMetrics
     from bkctl.ui.outcome import CommandOutcome
     from bkctl.ui.task_metrics import TaskMetrics

@@ -33,10 +33,10 @@ from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE, lets_group_read
 from bkctl.process.shortage import advice_on, reason_of
 from bkctl.process.threads import Threads
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.contents import family_of_file
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.file_stats import family_of_file
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_window
 from bkctl.storage.base import NotFoundError, RandomReader, Storage

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.repository.archive.coverage import KeySet
+from bkctl.repository.backupmeta.key_set import KeySet
 
 if TYPE_CHECKING:
     from bkctl.maintain.fetching import PlannedFile
-    from bkctl.repository.archive.meta import BackupFile
+    from bkctl.repository.backupmeta.meta import BackupFile
 
 
 class FetchProgress(Struct, frozen=True):

@@ -28,9 +28,9 @@ from bkctl.maintain.progress import Advance, Passage
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.coverage import NO_KEYS, KeyRange, KeySet
-from bkctl.repository.contents import family_of_file
-from bkctl.repository.reading import Answer, ChainReader, open_chain
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
+from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.read.chain_reader import Answer, ChainReader, open_chain
 from bkctl.restore.cluster import ClusterRequest, loader_for
 from bkctl.restore.new_records import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.same_tables import OverwriteScope, scope_of

@@ -8,8 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.table_keys import tables_at_end
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (

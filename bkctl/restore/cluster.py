@@ -34,7 +34,7 @@ from bkctl.maintain.progress import Advance, FetchCounter
 from bkctl.maintain.verify.file import Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.reading import open_chain
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.restore.build import Inspection
 from bkctl.restore.journal import Journal
 from bkctl.restore.loading import Loader

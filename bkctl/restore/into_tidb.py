@@ -24,8 +24,8 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.file import WRITE, Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.coverage import KeyRange
-from bkctl.repository.reading import ChainReader, open_chain
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.restore.chosen_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.cluster import ClusterRequest, loader_for
 from bkctl.restore.movers import Movers

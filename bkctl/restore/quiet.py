@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from bkctl.process import interrupts
-from bkctl.repository.archive.coverage import KeyRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.security import Tls
 from bkctl.tikv.importing import import_mode
 from bkctl.tikv.schedulers import paused_schedulers

@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from bkctl.codec.crc64 import crc64
 from bkctl.maintain.fetching import PlannedFile
-from bkctl.repository.archive.coverage import KeyRange
-from bkctl.repository.reading import ChainReader
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.target_cluster import Layout, Reader
 
 

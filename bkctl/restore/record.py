@@ -28,7 +28,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.small import open_regular
 from bkctl.process.shortage import reason_of
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.catalog.summary import BackupSummary
 
 RECORD_NAME = "bkctl-restore.txt"
 

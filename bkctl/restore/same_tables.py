@@ -13,8 +13,8 @@ from itertools import chain as chained
 from msgspec import Struct
 
 from bkctl.errors import ClusterError, UsageError
-from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
-from bkctl.repository.reading import ChainReader
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.table_ids import OF_TIDB, counter_in
 from bkctl.restore.target_cluster import Reader
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process import interrupts
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.reading import ChainReader
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.target_cluster import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,

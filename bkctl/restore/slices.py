@@ -11,7 +11,7 @@ from msgspec import Struct
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
 from bkctl.process.shortage import what_failed
-from bkctl.repository.reading import ChainReader, open_chain
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.restore.new_records import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts

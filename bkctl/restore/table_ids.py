@@ -15,12 +15,12 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from bkctl.errors import ClusterError, UsageError
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.layout import FULL
-from bkctl.repository.archive.snapshot import BackupSnapshot
-from bkctl.repository.catalog import open_backup
-from bkctl.repository.coverage import link_of
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.backupmeta.br_compat import FULL
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.catalog.chain_coverage import link_of
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.target_cluster import Layout, Reader
 from bkctl.storage.base import Storage

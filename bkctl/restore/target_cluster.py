@@ -15,8 +15,8 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.file import WRITE
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.catalog import open_backup
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.catalog.listing import open_backup
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2

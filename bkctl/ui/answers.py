@@ -16,14 +16,14 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
-from bkctl.repository.reading import Answer, KeyState
-from bkctl.repository.table_rows import Entry
+from bkctl.repository.read.chain_reader import Answer, KeyState
+from bkctl.repository.read.row_decoder import Entry
 from bkctl.tidb.schema.table_info import Bits
 from bkctl.ui.keys import describe_key, shorten_middle
 from bkctl.ui.output import UNLIMITED_WIDTH, Page
 
 if TYPE_CHECKING:
-    from bkctl.repository.table_rows import Row
+    from bkctl.repository.read.row_decoder import Row
 
 PAIR_COLUMNS = ("key", "value", "commit_ts", "backup", "table", "row")
 """The names of what `pair_rows` gives."""

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import compose, format_ts, physical_ms
-from bkctl.repository.archive.layout import reader_of
-from bkctl.repository.archive.report import KeyRange
-from bkctl.repository.holder import format_time
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.backup_dir.report import KeyRange
+from bkctl.repository.backupmeta.br_compat import reader_of
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.locking.owner import format_time
 from bkctl.ui import redaction
 from bkctl.ui.human import format_count, format_duration, format_names, format_size
 from bkctl.ui.keys import describe_key, shorten_middle, with_names
@@ -18,8 +18,8 @@ from bkctl.ui.redaction import names
 from bkctl.ui.rows import Row, print_rows
 
 if TYPE_CHECKING:
-    from bkctl.repository.contents import Totals
-    from bkctl.repository.details import BackupDetails
+    from bkctl.repository.catalog.file_stats import Totals
+    from bkctl.repository.read.details import BackupDetails
     from bkctl.ui.output import Page
 
 _MAX_LISTED = 20

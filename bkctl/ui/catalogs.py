@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.repository.archive.marks import NO_MARKS
-from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.repository.backup_dir.pins_tags import NO_MARKS
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.ui import redaction
 from bkctl.ui.backups import describe_window, summary_document
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.rows import Row, print_rows
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog import Catalog
-    from bkctl.repository.chain import ChainNode
+    from bkctl.repository.catalog.chain import ChainNode
+    from bkctl.repository.catalog.listing import Catalog
     from bkctl.ui.output import Page
 
 _MAX_LEAD = 32 * 3

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec.structs import asdict
 
 from bkctl.process.events import DoneRange, JobRange
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.ui import log
 from bkctl.ui.lines import failure_line
 from bkctl.ui.periodic import PeriodicListener

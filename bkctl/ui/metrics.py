@@ -13,7 +13,7 @@ from prometheus_client import Counter, Gauge, Histogram
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
 from bkctl.ui.outcome import CommandOutcome
 

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator
 from msgspec.structs import asdict
 
 from bkctl.codec.tso import format_ts
-from bkctl.repository.prune import Decision, DirectoryKind, PrunePlan
-from bkctl.repository.retention import RetentionGroup, RetentionPolicy, time_of
+from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, time_of
+from bkctl.repository.retention.prune import Decision, DirectoryKind, PrunePlan
 from bkctl.ui import redaction
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.output import Page

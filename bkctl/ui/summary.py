@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.output import Page
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from prometheus_client import Counter, Gauge
 
 from bkctl.errors import KINDS
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
 from bkctl.ui.outcome import CommandOutcome
 

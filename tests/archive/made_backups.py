@@ -14,8 +14,8 @@ from bkctl.maintain.verify.file import Finding, PairCheck, pairs_of
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.format.write import parse_write
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.storage.local import LocalStorage
 

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
-from bkctl.repository.archive.backup_dir import BackupDir, BackupEntry, StoredMeta, list_backups
-from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.repository.archive.report import RangeCounts, Report
-from bkctl.repository.summary import parse_claim
+from bkctl.repository.backup_dir.directory import BackupDir, BackupEntry, StoredMeta, list_backups
+from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.summary import parse_claim
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
 

@@ -9,13 +9,13 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.repository.archive.checkpoint import (
+from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     keep_checkpoints,
     read_checkpoints,
     write_checkpoints,
 )
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.local import LocalStorage
 
 

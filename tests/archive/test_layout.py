@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.repository.archive.layout import layout_of, reader_of
+from bkctl.repository.backupmeta.br_compat import layout_of, reader_of
 from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.marks import (
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.pins_tags import (
     MAX_TAGS,
     NO_MARKS,
     Marks,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.repository.archive.meta import (
+from bkctl.repository.backupmeta.meta import (
     BackupFile,
     BackupMeta,
     RawRange,
@@ -19,7 +19,7 @@ from bkctl.repository.archive.meta import (
     encode_meta,
     open_end,
 )
-from bkctl.repository.archive.meta_walk import MAX_INDEX_DEPTH
+from bkctl.repository.backupmeta.stream_parser import MAX_INDEX_DEPTH
 
 REAL = Path(__file__).parents[3] / "shared" / "br-raw-v5.2.1" / "backupmeta"
 
@@ -237,7 +237,7 @@ def test_an_index_that_grows_without_end_is_refused(monkeypatch: pytest.MonkeyPa
     padding = bytes(backup_pb2.MetaFile(ddls=[bytes(100)]).SerializeToString())
     for limit, value in (("MAX_INDEX_OBJECTS", 10), ("MAX_META_BYTES", 1000)):
         with monkeypatch.context() as patch:
-            patch.setattr(f"bkctl.repository.archive.meta_walk.{limit}", value)
+            patch.setattr(f"bkctl.repository.backupmeta.stream_parser.{limit}", value)
             with pytest.raises(CorruptionError, match="more than"):
                 decode_meta(data, "x", lambda name: padding)
     assert decode_meta(data, "x", lambda name: padding).files == ()

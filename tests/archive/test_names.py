@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.names import (
+from bkctl.repository.backupmeta.names import (
     backup_file_name,
     check_backup_name,
     check_new_name,

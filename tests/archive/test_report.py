@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.archive.pace import Pace, SlowRange, Took
-from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
 from tests.soak import rounds
 
 U64 = st.integers(0, 2**64 - 1)

@@ -15,9 +15,9 @@ from bkctl.backup.workers import backup_workers
 from bkctl.process.events import DoneRange, JobRange, OperationCounts
 from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap, whole_key_space
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 

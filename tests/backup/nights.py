@@ -14,8 +14,8 @@ from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import decode_ts, versioned_key
-from bkctl.repository.archive.report import Report
-from bkctl.repository.reading import open_chain
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import FAMILIES, TikvStore
 from tests.archive.made_backups import write_record

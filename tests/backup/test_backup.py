@@ -15,8 +15,8 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 from bkctl.backup.backup import take_backup
 from bkctl.codec.memcomparable import decode
 from bkctl.errors import UsageError
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.write.writer import Compression
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, cut_short, files_of, request

@@ -16,7 +16,7 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 from bkctl.sst.read.reader import FileReader, SstReader

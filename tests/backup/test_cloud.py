@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.helpers import backup, whole
 from tests.oracles import OracleLine, read_oracle, require_shared

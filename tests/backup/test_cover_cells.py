@@ -12,7 +12,7 @@ from bkctl.backup import contents, cover
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 
 CELLS = 7
 BOUNDS = [b"", *(b"%c" % (97 + number) for number in range(1, CELLS)), b""]

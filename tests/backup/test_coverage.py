@@ -25,8 +25,8 @@ from bkctl.maintain.verify.verify import Against, Verification, Verifier
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.coverage import KeySet
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeySet
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import RestoreResult, restore
 from bkctl.storage.url import parse_storage

@@ -20,9 +20,9 @@ from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Against, Verifier
 from bkctl.process.events import DoneRange
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter

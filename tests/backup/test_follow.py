@@ -10,8 +10,8 @@ import pytest
 from bkctl.backup.backup import take_backup
 from bkctl.codec.tso import compose, parse_timestamp
 from bkctl.errors import UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import CLUSTER_ID, TikvStore
 from tests.backup.helpers import Quiet, backup, files_of, request

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bkctl.repository.chain_records import ChainRecords
+from bkctl.repository.read.batch_reader import ChainRecords
 from tests.archive.made_backups import write_record
 from tests.backup.nights import LONG, Nights, at
 from tests.lives.inline import inline

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.archive.coverage import KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from tests.backup.helpers import regions_from
 from tests.backup.nights import LONG, Nights, Pairs, at
 from tests.commands.console import bkctl

@@ -18,10 +18,10 @@ from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Against, Verifier
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.coverage import KeyRange
-from bkctl.repository.archive.report import Report
-from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.reading import KeyState, open_chain
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeyRange
+from bkctl.repository.read.chain_reader import KeyState, open_chain
+from bkctl.repository.retention.delete import plan_deletion
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage

@@ -15,7 +15,7 @@ from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Against, Verifier
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage

@@ -19,7 +19,7 @@ from bkctl.backup.replan import Wanted, plan_and_check
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.coverage import ALL_KEYS, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
 from tests.soak import rounds
 
 ROUNDS = rounds(600, soak=50_000)

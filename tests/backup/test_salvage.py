@@ -11,8 +11,8 @@ from msgspec import structs
 
 from bkctl.backup.backup import take_backup
 from bkctl.codec.memcomparable import encode
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import read_manifest
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup, request

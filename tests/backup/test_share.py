@@ -6,7 +6,7 @@ from bkctl.backup.cover import cover_of, share_out
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 
 _KEYS = st.sampled_from([b"", b"a", b"b", b"c", b"d", b"e", b"f"])
 _RANGES = st.lists(st.builds(KeyRange, _KEYS, _KEYS), max_size=8)

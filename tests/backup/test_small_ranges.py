@@ -18,7 +18,7 @@ from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-from bkctl.repository.archive.checkpoint import read_checkpoints
+from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from bkctl.store.db.open_database import open_database
@@ -121,7 +121,7 @@ def test_what_is_joined_is_done_again_as_one(
     def unpublished(self: object, *args: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("bkctl.repository.archive.backup_dir.BackupDir.publish", unpublished)
+    monkeypatch.setattr("bkctl.repository.backup_dir.directory.BackupDir.publish", unpublished)
     with pytest.raises(KeyboardInterrupt):
         backup(store, repository, end_ts=END_TS, name="b")
     recorded = read_checkpoints(LocalStorage(repository), "b")

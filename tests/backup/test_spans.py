@@ -19,8 +19,8 @@ from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.checkpoint import FinishedRange
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage

@@ -13,7 +13,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.coverage import Content, KeyRange
+from bkctl.repository.backupmeta.key_set import Content, KeyRange
 
 CELLS = 7
 KEYS = [b"", *(b"%c" % (97 + number) for number in range(1, CELLS)), b""]

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from bkctl.commands.backup_log import log_errors
-from bkctl.repository.archive.report import RangeError
+from bkctl.repository.backup_dir.report import RangeError
 from bkctl.ui import log
 
 ERRORS = [

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import Outcome, bkctl
 from tests.commands.hurry import hurrying

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.cipher import Cipher
-from bkctl.repository.archive.names import REPOSITORY_LOCK_NAME
+from bkctl.repository.backupmeta.names import REPOSITORY_LOCK_NAME
 from bkctl.storage.local import LocalStorage
 from tests.backup.helpers import backup
 from tests.commands.console import bkctl

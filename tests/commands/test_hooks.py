@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.commands import hooks
 from bkctl.commands.hooks import run_hook
-from bkctl.repository.archive.report import RangeCounts, RangeError, Report
+from bkctl.repository.backup_dir.report import RangeCounts, RangeError, Report
 
 
 def a_report(errors: int = 0) -> Report:

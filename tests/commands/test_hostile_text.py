@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from bkctl.repository.archive.meta import decode_meta, encode_meta
+from bkctl.repository.backupmeta.meta import decode_meta, encode_meta
 from bkctl.sst.write.table_builder import TableBuilder
 from examples.make_store import END_TS
 from tests.archive.made_backups import MadeBackup, put

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupMeta
-from bkctl.repository.holder import Holder, this_process
-from bkctl.repository.lock import of_store
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.locking.lock import of_store
+from bkctl.repository.locking.owner import Holder, this_process
 from bkctl.storage.local import LocalStorage
 from tests.commands.console import bkctl
 from tests.oracles import require_shared

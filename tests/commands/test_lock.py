@@ -12,8 +12,8 @@ from msgspec import structs
 from bkctl.backup.backup import take_backup
 from bkctl.backup.request import BackupRequest
 from bkctl.errors import RepositoryLockedError
-from bkctl.repository.archive.backup_dir import list_backups
-from bkctl.repository.lock import LockLostError
+from bkctl.repository.backup_dir.directory import list_backups
+from bkctl.repository.locking.lock import LockLostError
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.helpers import Quiet, backup, request, whole
 from tests.commands.console import Outcome, bkctl

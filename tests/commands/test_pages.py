@@ -15,11 +15,11 @@ import pytest
 from msgspec import structs
 
 from bkctl.codec.tso import compose
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.marks import Marks, change_marks
-from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.repository.archive.pace import Pace, SlowRange, Took
-from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.pins_tags import Marks, change_marks
+from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
+from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.storage.local import LocalStorage
 from tests.commands.console import bkctl
 from tests.repository.repositories import CONTENT, claim, save

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.test_kill import END_TS, let_run, wait_until_gone
 from tests.oracles import read_oracle, require_shared

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.report import KeyRange, RangeError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.storage.local import LocalStorage
 from examples.make_store import MID_TS
 from tests.commands.console import bkctl

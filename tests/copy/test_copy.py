@@ -15,11 +15,11 @@ from bkctl.maintain.copy import copy as copying
 from bkctl.maintain.copy.copy import CopyResult, copy, plan_copy
 from bkctl.maintain.copy.plan import CopyRequest
 from bkctl.maintain.progress import FetchProgress
-from bkctl.repository.archive.backup_dir import DELETED_FIELD, BackupDir
-from bkctl.repository.archive.marks import Marks, change_marks
-from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.repository.archive.report import RangeCounts, Report
-from bkctl.repository.catalog import read_catalog
+from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
+from bkctl.repository.backup_dir.pins_tags import Marks, change_marks
+from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.listing import read_catalog
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, parse_storage

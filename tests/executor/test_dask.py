@@ -26,8 +26,8 @@ from bkctl.backup.request import BackupRequest
 from bkctl.backup.scope import Scope
 from bkctl.commands.region_options import load_region_map
 from bkctl.errors import UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore

@@ -20,8 +20,8 @@ from bkctl.process.events import Listener
 from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.names import MAX_WRITER, backup_file_name
-from bkctl.repository.contents import parse_origin
+from bkctl.repository.backupmeta.names import MAX_WRITER, backup_file_name
+from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.store.datadir.store_ident import StoreIdent
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from bkctl.commands import export as command
-from bkctl.repository.holder import this_process
+from bkctl.repository.locking.owner import this_process
 from tests.backup.helpers import backup
 from tests.commands.console import bkctl
 from tests.export.exported import QUIET, export, tables_in

@@ -59,7 +59,7 @@ def test_windows_are_as_tikv_backs_them_up(stores: list[Path], tmp_path: Path, n
 
 
 def _files(fleet: Fleet) -> list[str]:
-    from bkctl.repository.archive.backup_dir import BackupDir
+    from bkctl.repository.backup_dir.directory import BackupDir
     from bkctl.storage.url import open_storage, parse_storage
 
     with open_storage(parse_storage(str(fleet.storage))) as storage:

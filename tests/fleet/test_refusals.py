@@ -12,7 +12,7 @@ from msgspec import structs
 
 from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.state import PartState
-from bkctl.repository.archive.checkpoint import write_checkpoints
+from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet

@@ -26,9 +26,9 @@ from bkctl.errors import BkctlError
 from bkctl.process.helper import Helper
 from bkctl.process.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.process.threads import Threads
-from bkctl.repository import summary
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.names import META_NAME, REPORT_NAME
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
+from bkctl.repository.catalog import summary
 from bkctl.store.db import range_files as holders
 from bkctl.store.snapshot import snapshot as view
 

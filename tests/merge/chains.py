@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, merge
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
 from tests.backup.helpers import Quiet, backup, files_of

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from bkctl.errors import StorageError
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.helpers import whole
 from tests.backup.test_cloud import FAULTS, assert_exact_and_stored, oracle

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge, plan_merge
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import encode_meta
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import encode_meta
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage

@@ -11,7 +11,7 @@ import pytest
 
 from bkctl.maintain.merge import plan as merge_plan
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.catalog import read_catalog
+from bkctl.repository.catalog.listing import read_catalog
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore

@@ -10,7 +10,7 @@ import pytest
 from bkctl.codec.tso import compose
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
-from bkctl.repository.reading import open_chain
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import Quiet, backup

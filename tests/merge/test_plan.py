@@ -15,8 +15,8 @@ from bkctl.maintain.merge.plan import (
     plan_ranges,
     portion_size,
 )
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.names import backup_file_name
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.backupmeta.names import backup_file_name
 
 
 def layered(

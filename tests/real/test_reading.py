@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.reading import KeyState, open_chain
+from bkctl.repository.read.chain_reader import KeyState, open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import bkctl
 from tests.real.conftest import Unpacked

@@ -12,7 +12,7 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
-from bkctl.repository.reading import open_chain
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from bkctl.tidb.schema.ddl import create_statement, quoted

@@ -18,8 +18,8 @@ from bkctl.backup.resume import keep_finished
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import whole_key_space
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import read_checkpoints
+from bkctl.repository.backup_dir.checkpoint import read_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.helpers import files_of
 from tests.cluster.test_choice import replica_status

@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 from uuid import uuid4
 
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.repository.archive.report import RangeCounts, Report
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.storage.base import Storage
 
 CONTENT = b"an SST file, more or less"

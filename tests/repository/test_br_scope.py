@@ -195,8 +195,8 @@ def test_real_chains_of_two_databases(tmp_path):
 
 @pytest.mark.thorough
 def test_the_ddl_history_of_a_real_backup_proves_a_drop(tmp_path):
-    from bkctl.repository.catalog import read_catalog
-    from bkctl.repository.dropped_tables import DropHistory
+    from bkctl.repository.catalog.listing import read_catalog
+    from bkctl.repository.retention.dropped_tables import DropHistory
     from bkctl.storage.local import LocalStorage
 
     storage = LocalStorage(copy_real(tmp_path, "br85/crm", "br85/full"))

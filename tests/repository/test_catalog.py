@@ -9,20 +9,20 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import CoveredKeys
-from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.catalog import open_backup, read_catalog, root_name
-from bkctl.repository.contents import (
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
+from bkctl.repository.catalog.file_stats import (
     FileOrigin,
     family_of_file,
     parse_origin,
     total_by_family,
     total_by_region,
 )
-from bkctl.repository.details import inspect_backup
-from bkctl.repository.summary import BackupState, Claim, parse_claim
+from bkctl.repository.catalog.listing import open_backup, read_catalog, root_name
+from bkctl.repository.catalog.summary import BackupState, Claim, parse_claim
+from bkctl.repository.read.details import inspect_backup
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.oracles import require_shared

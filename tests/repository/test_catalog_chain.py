@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.report import KeyRange
-from bkctl.repository.catalog import Catalog
-from bkctl.repository.chain import ChainNode
-from bkctl.repository.summary import BackupFacts, BackupState, BackupSummary, Claim
+from bkctl.repository.backup_dir.report import KeyRange
+from bkctl.repository.catalog.chain import ChainNode
+from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary, Claim
 
 WHOLE = KeyRange(b"", b"")
 

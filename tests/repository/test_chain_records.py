@@ -11,9 +11,9 @@ import pytest
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
-from bkctl.repository.catalog import read_catalog
-from bkctl.repository.chain_records import ChainRecords
-from bkctl.repository.reading import open_chain
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.helpers import regions_from

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import RepositoryLockedError, UsageError
-from bkctl.repository.catalog import read_catalog
-from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.prune import PrunePlan, carry_out
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.retention.delete import plan_deletion
+from bkctl.repository.retention.prune import PrunePlan, carry_out
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
 from tests.repository.test_retention import ts

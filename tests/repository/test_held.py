@@ -11,10 +11,10 @@ from uuid import uuid4
 import pytest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.repository.archive.backup_dir import BackupDir, list_backups
-from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
-from bkctl.repository.retention import RetentionPolicy
+from bkctl.repository.backup_dir.directory import BackupDir, list_backups
+from bkctl.repository.retention.delete import plan_deletion
+from bkctl.repository.retention.policy import RetentionPolicy
+from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import claim, publish, save

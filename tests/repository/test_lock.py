@@ -13,8 +13,8 @@ import pytest
 from msgspec import structs
 
 from bkctl.errors import RepositoryLockedError, StorageError
-from bkctl.repository.holder import Holder, Life, parse_holder, this_process
-from bkctl.repository.lock import LockLostError, RepositoryLock, Timing, repository_lock
+from bkctl.repository.locking.lock import LockLostError, RepositoryLock, Timing, repository_lock
+from bkctl.repository.locking.owner import Holder, Life, parse_holder, this_process
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage

@@ -13,9 +13,9 @@ import pytest
 from msgspec import structs
 
 from bkctl.errors import CancelledError, RepositoryLockedError
-from bkctl.repository import lock_object
-from bkctl.repository.holder import Holder, Life, this_process
-from bkctl.repository.lock import (
+from bkctl.repository.locking import lease as lock_object
+from bkctl.repository.locking.lease import WHOLE_REPOSITORY
+from bkctl.repository.locking.lock import (
     Lockable,
     RepositoryLock,
     Taking,
@@ -24,7 +24,7 @@ from bkctl.repository.lock import (
     of_store,
     repository_lock,
 )
-from bkctl.repository.lock_object import WHOLE_REPOSITORY
+from bkctl.repository.locking.owner import Holder, Life, this_process
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from tests.repository.interleavings import Explorer

@@ -3,9 +3,9 @@
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.repository.deletion import plan_deletion
-from bkctl.repository.prune import plan_prune
-from bkctl.repository.retention import RetentionPolicy
+from bkctl.repository.retention.delete import plan_deletion
+from bkctl.repository.retention.policy import RetentionPolicy
+from bkctl.repository.retention.prune import plan_prune
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.nights import Nights
 from tests.lives.inline import inline

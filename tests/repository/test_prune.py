@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from bkctl.backup.resume import check_same_settings
 from bkctl.errors import UsageError
-from bkctl.repository.archive.backup_dir import BackupDir, list_backups
-from bkctl.repository.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
-from bkctl.repository.retention import RetentionPolicy
+from bkctl.repository.backup_dir.directory import BackupDir, list_backups
+from bkctl.repository.retention.policy import RetentionPolicy
+from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage

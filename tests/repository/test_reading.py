@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from bkctl.errors import DamagedBackupError, UsageError
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.reading import Answer, ChainReader, KeyState, open_chain
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.chain_reader import Answer, ChainReader, KeyState, open_chain
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage

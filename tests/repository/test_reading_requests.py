@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository.reading import open_chain
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
 from tests.backup.helpers import backup

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from bkctl.codec.tso import compose
-from bkctl.repository.archive.report import KeyRange, StoreSequence
-from bkctl.repository.chain import Chains
-from bkctl.repository.retention import RetentionGroup, RetentionPolicy, judge
-from bkctl.repository.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.repository.backup_dir.report import KeyRange, StoreSequence
+from bkctl.repository.catalog.chain import Chains
+from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, judge
 from tests.soak import rounds
 
 START = datetime(2026, 1, 1, tzinfo=timezone.utc)

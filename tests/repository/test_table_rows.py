@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.repository import chain_tables
-from bkctl.repository.reading import ChainReader, open_chain
-from bkctl.repository.table_rows import Entry, RowReader
+from bkctl.repository.read import table_lookup as chain_tables
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.row_decoder import Entry, RowReader
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import backup

@@ -17,7 +17,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from bkctl.repository.archive.meta import BackupFile, BackupMeta, RawRange, encode_meta
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, RawRange, encode_meta
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.read.reader import SstReader

@@ -40,16 +40,16 @@ from bkctl.regions import pd
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.coverage import ALL_KEYS
-from bkctl.repository.archive.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.repository.archive.names import (
+from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backup_dir.report_replica import ReplicaNote
+from bkctl.repository.backupmeta.key_set import ALL_KEYS
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
+from bkctl.repository.backupmeta.names import (
     META_NAME,
     REPORT_NAME,
     backup_file_name,
     default_backup_name,
 )
-from bkctl.repository.archive.replica import ReplicaNote
-from bkctl.repository.archive.report import RangeCounts, Report
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.scale import simulate
 

@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from bkctl.errors import StorageError
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import CLOUDS, Endpoints, url_of

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.archive.report import Report, StoreLineage
+from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.open_store import Source, SourceOptions
 from tests.backup.nights import Nights, at

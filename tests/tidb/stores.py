@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.snapshot import BackupSnapshot
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.archive.br_tables import TablesArchive

@@ -11,7 +11,7 @@ from bkctl.backup.backup import take_backup
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.backup import check_description
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
 from tests.archive.br_tables import TablesArchive

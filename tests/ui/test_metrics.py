@@ -13,8 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts, PhaseSeconds
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.archive.report import RangeCounts, RangeError, Report
+from bkctl.repository.backup_dir.report import RangeCounts, RangeError, Report
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.ui.metrics import FAMILIES, RunMetrics
 from bkctl.ui.metrics_file import Samples, read_samples, write_metrics
 from tests.oracles import ROOT

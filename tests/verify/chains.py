@@ -9,7 +9,7 @@ from bkctl.codec.cipher import Cipher
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.tally import Differences
 from bkctl.maintain.verify.verify import Against, Verification, Verifier
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from tests.backup.helpers import Quiet, backup, whole

@@ -20,7 +20,7 @@ from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_S
 from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
 from bkctl.maintain.verify.tally import KeyDifference
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
 from tests.archive.made_backups import MadeBackup, Record, put

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from bkctl import __version__
 from bkctl.errors import UsageError
 from bkctl.maintain.verify.backup import check_description
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.meta import BackupMeta, RawRange, decode_meta, encode_meta
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, decode_meta, encode_meta
 from examples.make_store import MID_TS
 from tests.archive.made_backups import MadeBackup, check_all, existing, put
 from tests.backup.helpers import backup

@@ -18,7 +18,7 @@ from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
 from bkctl.maintain.verify.tally import Differences, KeyDifference, Since
 from bkctl.mvcc.format.keys import encode_ts
-from bkctl.repository.reading import open_chain
+from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
 from tests.soak import rounds

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bkctl.errors import UsageError
 from bkctl.maintain.verify.subset import Pair, parse_subset
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 
 DAY = 86400
 

@@ -15,8 +15,8 @@ import pytest
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Against, Verification, Verifier
-from bkctl.repository.coverage import ChainLink, read_links
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.catalog.chain_coverage import ChainLink, read_links
+from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

@@ -31,7 +31,7 @@ from bkctl.cluster.stores import Stores, options_of
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.names import MAX_WRITER
+from bkctl.repository.backupmeta.names import MAX_WRITER
 from bkctl.store.open_store import SourceOptions
 
 GRACE_SECONDS = 30.0

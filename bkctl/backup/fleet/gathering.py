@@ -17,8 +17,8 @@ from bkctl.backup.run import RunResult
 from bkctl.backup.spans import Span, by_view, finished_span, left_of, span_of, whole_of
 from bkctl.cluster.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.archive.checkpoint import FinishedRange
-from bkctl.repository.archive.report import PartNote
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import PartNote
 
 
 class Gathered(Struct, frozen=True):

@@ -30,7 +30,7 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.cluster.replica_selection import Candidate
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.archive.names import PART_SETTING, default_backup_name
+from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 

@@ -45,9 +45,9 @@ from bkctl.errors import CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.regions.plan import BackupRange, Plan
-from bkctl.repository.archive.checkpoint import FinishedRange
-from bkctl.repository.archive.coverage import CoveredKeys, KeySet
-from bkctl.repository.archive.report import Report
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode

@@ -17,17 +17,17 @@ from collections.abc import Callable, Iterable, Sequence
 
 from bkctl.backup.fleet.state import MAX_STATE_BYTES, PartState, read_digest, read_state
 from bkctl.errors import CorruptionError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import (
+from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     keep_checkpoints,
     read_checkpoints,
     write_checkpoints,
 )
-from bkctl.repository.archive.names import PARTS_DONE_FOLDER, PARTS_FOLDER
-from bkctl.repository.archive.report import Report
-from bkctl.repository.contents import parse_origin
-from bkctl.repository.lock import Lockable, RepositoryLock, repository_lock
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.names import PARTS_DONE_FOLDER, PARTS_FOLDER
+from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import open_stored
 

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from bkctl.backup.fleet.state import PartState
 from bkctl.cluster.regions import ClusterRegions, cluster_regions
 from bkctl.cluster.replica_choice import Choice, ReplicaCandidate, choose
-from bkctl.repository.archive.checkpoint import FinishedRange
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.contents import parse_origin
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.file_stats import parse_origin
 
 
 class Quorum(Struct, frozen=True, dict=True):

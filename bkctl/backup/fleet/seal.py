@@ -38,12 +38,12 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.archive.coverage import ALL_KEYS, CoveredKeys, KeySet
-from bkctl.repository.archive.meta import BackupMeta, RawRange
-from bkctl.repository.archive.names import KEY_CHECK_SETTING
-from bkctl.repository.archive.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.archive.through import Through
-from bkctl.repository.lock import RepositoryLock, repository_lock
+from bkctl.repository.backup_dir.recovery_point import Through
+from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
+from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 

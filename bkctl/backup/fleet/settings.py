@@ -11,9 +11,9 @@ from bkctl.backup.fleet.parts_folder import PartsFolder
 from bkctl.backup.fleet.state import settings_digest
 from bkctl.codec.json_struct import Count, Hex, convert
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.repository.archive.names import PART_SETTING
-from bkctl.repository.archive.report import KeyRange
-from bkctl.repository.summary import parse_claim, settings_in
+from bkctl.repository.backup_dir.report import KeyRange
+from bkctl.repository.backupmeta.names import PART_SETTING
+from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.store.datadir.store_ident import has_plain_keys
 
 _MAX_KEY = 32 << 10

@@ -23,10 +23,10 @@ from bkctl.maintain.verify.backup import Description, check_description
 from bkctl.maintain.verify.file import Finding
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
-from bkctl.repository.holder import this_process
-from bkctl.repository.summary import Claim, parse_claim, settings_in
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
+from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
+from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import NotFoundError, RandomReader, Storage, side_by_side
 
 _CHUNK = 1 << 20

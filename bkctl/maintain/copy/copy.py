@@ -23,10 +23,10 @@ from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
 from bkctl.maintain.progress import Advance, FetchProgress
 from bkctl.maintain.verify.file import Finding
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.catalog import open_backup
-from bkctl.repository.lock import RepositoryLock, repository_lock
-from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage

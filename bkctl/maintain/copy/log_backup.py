@@ -11,10 +11,10 @@ from collections.abc import Callable
 from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, Means, WantedFile
 from bkctl.maintain.verify.file import Finding
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.names import LOCK_NAME, META_NAME, TAGS_NAME
-from bkctl.repository.archive.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
-from bkctl.repository.log_backup import CHECKPOINT_FOLDER, METADATA_FOLDER, list_log_files
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
+from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
+from bkctl.repository.catalog.log_backup import CHECKPOINT_FOLDER, METADATA_FOLDER, list_log_files
 from bkctl.storage.base import NotFoundError, Storage, side_by_side
 
 _MAX_SMALL_FILE = 1 << 20

@@ -10,11 +10,11 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.names import LATEST, META_NAME
-from bkctl.repository.catalog import Catalog, open_backup, read_catalog
-from bkctl.repository.presence import find_lacking
-from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.names import LATEST, META_NAME
+from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
+from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage, side_by_side
 from bkctl.storage.url import StorageSpec
 

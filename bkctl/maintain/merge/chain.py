@@ -21,18 +21,23 @@ from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges
 from bkctl.maintain.verify.backup import check_description
 from bkctl.maintain.verify.file import DEFAULT, WRITE, Finding
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import ALL_KEYS, NO_KEYS, CoveredKeys, KeyRange, KeySet
-from bkctl.repository.archive.encryption import check_key
-from bkctl.repository.archive.meta import BackupMeta
-from bkctl.repository.archive.names import META_NAME
-from bkctl.repository.archive.report import Report, StoreLineage
-from bkctl.repository.archive.snapshot import BackupSnapshot, pairs_of_chain
-from bkctl.repository.archive.through import NOT_COMPLETE, Through
-from bkctl.repository.catalog import open_backup, read_catalog
-from bkctl.repository.contents import family_of_file
-from bkctl.repository.coverage import ChainCoverage, ChainLink, chain_coverage, link_of
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
+from bkctl.repository.backup_dir.report import Report, StoreLineage
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.chain_coverage import (
+    ChainCoverage,
+    ChainLink,
+    chain_coverage,
+    link_of,
+)
+from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.listing import open_backup, read_catalog
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader

@@ -42,14 +42,14 @@ from bkctl.process.events import Listener, Listeners
 from bkctl.process.files.trees import remove_folder
 from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
 from bkctl.process.pool import WorkerPool
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import FinishedRange, remove_checkpoints
-from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, UncoveredKeys
-from bkctl.repository.archive.meta import BackupMeta, RawRange
-from bkctl.repository.archive.names import check_new_name, default_backup_name
-from bkctl.repository.archive.report import RangeCounts, Report
-from bkctl.repository.holder import Life, parse_holder
-from bkctl.repository.lock import repository_lock
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
+from bkctl.repository.locking.lock import repository_lock
+from bkctl.repository.locking.owner import Life, parse_holder
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit

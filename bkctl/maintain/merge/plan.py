@@ -22,7 +22,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.maintain.fetching import PlannedFile
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.contents import parse_origin
+from bkctl.repository.catalog.file_stats import parse_origin
 
 RANGE_SIZE = 64 << 20
 PORTION_SIZE = 512 << 20

@@ -37,7 +37,7 @@ from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
 from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, KeyDifference
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.store.db.database import Database
 
 if TYPE_CHECKING:

@@ -13,19 +13,19 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.file import Finding
-from bkctl.repository.archive.backup_dir import BackupDir, StoredMeta
-from bkctl.repository.archive.meta import ANY_TIME, BackupFile, BackupMeta, RawRange
-from bkctl.repository.archive.names import (
+from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.schema_entries import schema_entries
+from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import (
     CHECKPOINT_FOLDER,
     LOCK_NAME,
     META_NAME,
     REPORT_NAME,
     TAGS_NAME,
 )
-from bkctl.repository.archive.report import Report
-from bkctl.repository.archive.schema_entries import schema_entries
-from bkctl.repository.archive.schema_message import StatsObject
-from bkctl.repository.archive.tables import IndexObject
+from bkctl.repository.backupmeta.schema_message import StatsObject
+from bkctl.repository.backupmeta.table_meta import IndexObject
 from bkctl.storage.base import NotFoundError
 
 _CHUNK = 4 << 20

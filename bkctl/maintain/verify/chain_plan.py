@@ -20,14 +20,14 @@ from bkctl.codec.tso import physical_ms
 from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Doubt, Layer
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.encryption import check_key
-from bkctl.repository.archive.meta import BackupFile, BackupMeta
-from bkctl.repository.archive.report import Report
-from bkctl.repository.catalog import open_backup
-from bkctl.repository.contents import family_of_file, parse_origin
-from bkctl.repository.coverage import ChainCoverage, chain_coverage, link_of
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.chain_coverage import ChainCoverage, chain_coverage, link_of
+from bkctl.repository.catalog.file_stats import family_of_file, parse_origin
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
 # TiDB collects nothing that is younger than this, whatever it is told.

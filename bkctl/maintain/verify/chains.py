@@ -22,7 +22,7 @@ from bkctl.maintain.verify.tally import DifferenceCounter, KeyDifference
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
-from bkctl.repository.archive.backup_dir import BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.store.datadir.store_ident import API_V1, expired_by
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan

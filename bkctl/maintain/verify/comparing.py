@@ -27,11 +27,11 @@ from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.coverage import CoveredKeys, KeyRange, KeySet
-from bkctl.repository.archive.meta import ANY_TIME, BackupMeta
-from bkctl.repository.archive.report import Report
-from bkctl.repository.summary import parse_claim
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
+from bkctl.repository.catalog.summary import parse_claim
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.open_store import SourceOptions
 

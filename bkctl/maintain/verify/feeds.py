@@ -16,9 +16,9 @@ from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.encryption import plain_reader
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError

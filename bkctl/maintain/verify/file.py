@@ -19,9 +19,9 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.check.entry_bounds import EntryBounds
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.encryption import plain_reader
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
 from bkctl.storage.base import NotFoundError, RandomReader

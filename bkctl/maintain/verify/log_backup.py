@@ -7,16 +7,16 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.file import Finding
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.names import META_NAME
-from bkctl.repository.archive.own_files import LOG_DATA_FOLDER
-from bkctl.repository.log_backup import (
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.log_backup import (
     METADATA_FOLDER,
     MIGRATIONS_FOLDER,
     list_log_files,
     read_data_files,
 )
-from bkctl.repository.summary import BackupSummary
+from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
 

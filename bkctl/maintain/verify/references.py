@@ -17,9 +17,9 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.check.backup_entries import long_value_keys
 from bkctl.mvcc.format.keys import TS_SIZE, split_versioned
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.encryption import plain_reader
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.read.reader import SstReader
 
 if TYPE_CHECKING:

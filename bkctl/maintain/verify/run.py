@@ -10,7 +10,7 @@ from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 
 _POLL_SECONDS = 0.5
 

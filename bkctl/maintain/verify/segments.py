@@ -10,8 +10,8 @@ from msgspec import Struct
 from bkctl.maintain.verify.causes import DifferenceCause
 from bkctl.maintain.verify.file import DEFAULT
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 
 _KeyBounds = tuple[bytes, bytes]

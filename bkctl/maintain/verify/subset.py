@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 
 _MOST_PARTS = 10_000
 _PERCENT = 1000

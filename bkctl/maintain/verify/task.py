@@ -10,7 +10,7 @@ from msgspec import Struct
 from bkctl.maintain.verify.file import Finding
 from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
 from bkctl.maintain.verify.tally import Counts, KeyDifference
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1
 

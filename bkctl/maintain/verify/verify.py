@@ -29,15 +29,21 @@ from bkctl.maintain.verify.task import CheckJob, CompareJob, JobResult, VerifyJo
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.events import Listener
 from bkctl.process.pool import WorkerPool
-from bkctl.repository.archive.backup_dir import BackupDir, list_backups
-from bkctl.repository.archive.coverage import NO_KEYS, KeySet
-from bkctl.repository.archive.encryption import check_key
-from bkctl.repository.archive.meta import BackupMeta
-from bkctl.repository.archive.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog import Catalog, RootBackupDir, open_backup, read_catalog, root_name
-from bkctl.repository.coverage import ChainSoFar, read_links
-from bkctl.repository.presence import find_lacking
-from bkctl.repository.summary import BackupState, BackupSummary
+from bkctl.repository.backup_dir.directory import BackupDir, list_backups
+from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
+from bkctl.repository.catalog.chain_coverage import ChainSoFar, read_links
+from bkctl.repository.catalog.listing import (
+    Catalog,
+    RootBackupDir,
+    open_backup,
+    read_catalog,
+    root_name,
+)
+from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 

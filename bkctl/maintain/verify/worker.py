@@ -23,7 +23,7 @@ from bkctl.maintain.verify.task import (
 )
 from bkctl.process import heartbeat
 from bkctl.process.shortage import what_failed
-from bkctl.repository.catalog import open_backup
+from bkctl.repository.catalog.listing import open_backup
 from bkctl.storage.url import OpenedStorage
 from bkctl.store.db.database import Database
 from bkctl.store.db.open_database import open_database

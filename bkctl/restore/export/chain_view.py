@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import DamagedBackupError
 from bkctl.mvcc.format.keys import TS_SIZE
-from bkctl.repository.chain_records import ChainRecords, ChainScan
+from bkctl.repository.read.batch_reader import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.db.database import Database

@@ -1,7 +1,7 @@
 """The folder that an export goes to: taken by one run, whole once it has its `metadata`.
 
     backup.lock     who began it, and with what settings: it goes when all is written
-    running.lock    who writes there now (`bkctl.repository.lock_object`)
+    running.lock    who writes there now (`bkctl.repository.locking.lease`)
     checkpoint/     the ranges that are finished, for a run that takes the export up again
     wide.json       columns that need a type of their own (`bkctl.restore.export.arrays`)
     metadata        written last
@@ -20,12 +20,12 @@ import msgspec
 from bkctl.backup.resume import claim_info, keep_finished
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.backup_dir import BackupDir
-from bkctl.repository.archive.checkpoint import FinishedRange, remove_checkpoints
-from bkctl.repository.archive.names import LOCK_NAME, META_NAME
-from bkctl.repository.holder import parse_holder
-from bkctl.repository.lock import Lockable, RepositoryLock, repository_lock
-from bkctl.repository.summary import settings_in
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
+from bkctl.repository.catalog.summary import settings_in
+from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
+from bkctl.repository.locking.owner import parse_holder
 from bkctl.restore.export.names import METADATA
 from bkctl.storage.base import Storage
 

@@ -25,8 +25,8 @@ from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.export.destination import Destination, Wide
 from bkctl.restore.export.load_files import load_files
 from bkctl.restore.export.report import ExportReport, LeftOutTable, TableCounts

@@ -20,10 +20,10 @@ from bkctl.errors import UsageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.archive.coverage import KeyRange, KeySet
-from bkctl.repository.archive.meta import BackupFile
-from bkctl.repository.contents import family_of_file
-from bkctl.repository.reading import ChainReader, open_chain
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.restore.export.place import check_apart_from_backups, folder_of
 from bkctl.restore.export.request import PIECE_SIZE, ExportRequest
 from bkctl.restore.export.schemas import Schemas, schemas_at_end

@@ -29,7 +29,7 @@ from bkctl.codec.tso import format_ts, is_ahead
 from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.archive.coverage import KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
 from bkctl.restore.export.place import check_apart_from_stores
 from bkctl.restore.export.placement import POLICIES, policies_of
 from bkctl.restore.export.request import ExportRequest

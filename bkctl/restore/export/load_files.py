@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.export.lightning_config import lightning_config
 from bkctl.restore.export.load_script import load_script
 from bkctl.restore.export.names import LIGHTNING_CONFIG, LOAD_SCRIPT

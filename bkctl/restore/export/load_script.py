@@ -10,7 +10,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.export.comments import for_tidb
 from bkctl.restore.export.load_data import load_data_statement
 from bkctl.restore.export.request import ExportRequest

@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.names import LOCK_NAME, META_NAME
+from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 

@@ -21,7 +21,7 @@ from bkctl.mvcc.format.raw_keys import raw_keys_of
 from bkctl.mvcc.format.version_batch import timestamps_of
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
-from bkctl.repository.archive.meta import BackupFile
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.restore.export.arrays import TooNarrowError
 from bkctl.restore.export.columns import RowBatch
 from bkctl.restore.export.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile

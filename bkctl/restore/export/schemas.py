@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from bkctl.repository.archive.table_keys import databases_named_in
-from bkctl.repository.reading import ChainReader
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_key_ranges import databases_named_in
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, Document, SchemaReader, TableInfo
 
 

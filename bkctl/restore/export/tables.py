@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.repository.archive.coverage import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.restore.export import pairs
 from bkctl.restore.export.foreign_keys import with_loadable_foreign_keys
 from bkctl.restore.export.names import stem

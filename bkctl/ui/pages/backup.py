@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.repository.archive.coverage import KeyRange
+from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.ui.backups import facts_of, shown_keys
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.keys import with_names
@@ -14,9 +14,9 @@ from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
 
 if TYPE_CHECKING:
-    from bkctl.repository.archive.pace import Pace, SlowRange
-    from bkctl.repository.contents import Totals
-    from bkctl.repository.details import BackupDetails
+    from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange
+    from bkctl.repository.catalog.file_stats import Totals
+    from bkctl.repository.read.details import BackupDetails
 
 _MAX_LISTED = 20
 _MAX_COLUMNS = 120

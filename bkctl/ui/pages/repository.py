@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.repository.summary import BackupState
+from bkctl.repository.catalog.summary import BackupState
 from bkctl.ui.catalogs import troubles_of
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.pages import html
@@ -13,9 +13,9 @@ from bkctl.ui.pages.html import ChartColumn
 from bkctl.ui.pages.timeline import Timeline, day_of
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog import Catalog
-    from bkctl.repository.chain import ChainNode
-    from bkctl.repository.summary import BackupSummary
+    from bkctl.repository.catalog.chain import ChainNode
+    from bkctl.repository.catalog.listing import Catalog
+    from bkctl.repository.catalog.summary import BackupSummary
 
 _MAX_BACKUPS = 1000
 _MAX_COLUMNS = 120

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import compose, physical_ms, to_datetime
-from bkctl.repository.summary import BackupState
+from bkctl.repository.catalog.summary import BackupState
 from bkctl.ui.human import format_count, format_size
 from bkctl.ui.pages.html import Bar, BarSpan, to_minute
 
 if TYPE_CHECKING:
-    from bkctl.repository.summary import BackupSummary
+    from bkctl.repository.catalog.summary import BackupSummary
 
 _QUARTERS = 4
 _DAY_MS = 86_400_000

@@ -1,1 +1,0 @@
-"""A backup as an object: names, backupmeta, the report, publishing."""

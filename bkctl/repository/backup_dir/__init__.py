@@ -1,0 +1,1 @@
+"""The directory of one backup, and bkctl's own files in it."""

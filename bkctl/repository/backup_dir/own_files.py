@@ -1,0 +1,55 @@
+"""Distinguish the files that bkctl, br or TiKV write into a backup's directory from all others.
+
+Deletion removes only the former. It goes by names, because the metadata of a backup that is
+incomplete, corrupt or encrypted cannot list its files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+
+from bkctl.repository.backupmeta.names import (
+    CHECKPOINT_FOLDER,
+    LOCK_NAME,
+    META_NAME,
+    PARTS_DONE_FOLDER,
+    PARTS_FOLDER,
+)
+
+LOG_DATA_FOLDER = "v1"
+# The spelling is br's.
+LOG_TRUNCATION_NAME = "v1_stream_trancate_safepoint.txt"
+
+_PATTERNS = (
+    # SST files: br 6.1 and later have a directory per store.
+    r"(\d+/)?\d+_\d+_\w+\.sst",
+    r"backupmeta(\.json|\.(datafile|schema|schema\.stats|ddl)\.\d+)?|backup\.lock",
+    # br's checkpoints (those of 6.5 are at the top), and the output of `br debug decode`.
+    r"checkpoint\.(meta|lock)|checkpoints/.+|jsons/backupmeta.*\.json",
+    rf"tags\.json|({CHECKPOINT_FOLDER}|{PARTS_FOLDER}|{PARTS_DONE_FOLDER})/.+",
+    # br's log backup.
+    rf"{LOG_DATA_FOLDER}/(backupmeta/.+\.meta|global_checkpoint/\d+\.ts|\d{{8}}/\d\d/.+\.log)",
+    rf"{LOG_DATA_FOLDER}/(migrations|compactions|ext_backups)/.+",
+    re.escape(LOG_TRUNCATION_NAME),
+)
+_OWN_NAME = re.compile("|".join(f"(?:{pattern})" for pattern in _PATTERNS), re.ASCII)
+
+
+def select_own_files(names: Iterable[str], listed: Collection[str] = ()) -> set[str]:
+    """Return those of a directory's file names that belong to its backup.
+
+    `listed` names belong to it whatever their form. A subdirectory that holds another backup, as
+    br's documentation suggests for incremental backups, never does.
+    """
+    present = list(names)
+    nested = tuple(
+        name.rpartition("/")[0] + "/"
+        for name in present
+        if "/" in name and name.rpartition("/")[2] in (META_NAME, LOCK_NAME)
+    )
+    return {
+        name
+        for name in present
+        if name in listed or (_OWN_NAME.fullmatch(name) and not name.startswith(nested))
+    }

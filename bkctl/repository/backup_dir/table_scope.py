@@ -1,0 +1,206 @@
+"""The databases and tables of a backup that br took: the only keys that such a backup covers.
+
+br does not record its `--db`, `--table` or `--filter`, only the schemas of the tables it selected.
+An incremental backup also has the cluster's DDL jobs of its time range. They distinguish a table
+that is new, and therefore complete without a base backup, from one that the base should have had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator
+from typing import TypeVar, cast
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.proto import backup_pb2
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.schema_entries import ddl_jobs, schema_entries
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.proto_fields import parsed
+from bkctl.tidb.tablecodec import table_prefix
+
+_SHOWN_NAMES = 4
+_H = TypeVar("_H", bound=Hashable)
+# Most tables are the same in all backups of a repository, so a catalog holds each one once.
+_interned: dict[Hashable, Hashable] = {}
+
+
+class ScopedTable(Struct, frozen=True, gc=False, cache_hash=True):
+    """A table, view or sequence in a backup."""
+
+    database: str
+    database_id: int
+    name: str
+    id: int
+    partition_ids: tuple[int, ...] = ()
+    is_system: bool = False
+
+    @property
+    def full_name(self) -> str:
+        """The name as `db.table`."""
+        return f"{self.database}.{self.name}"
+
+    @property
+    def physical_ids(self) -> tuple[int, ...]:
+        """The IDs that its keys can start with."""
+        return self.id, *self.partition_ids
+
+
+class DdlEffects(Struct, frozen=True):
+    """What the DDL jobs of an incremental backup mean for its tables, as sets of physical IDs.
+
+    `created` IDs were allocated after the base backup. `exchanged` ones became a partition through
+    EXCHANGE PARTITION, and had rows before. A backfill that was running at the time of the base
+    backup left `incomplete_rows` or `incomplete_indexes`: neither backup has its first writes.
+    """
+
+    created: frozenset[int] = frozenset()
+    exchanged: frozenset[int] = frozenset()
+    incomplete_rows: frozenset[int] = frozenset()
+    incomplete_indexes: frozenset[int] = frozenset()
+
+
+class TableScope(Struct, frozen=True, cache_hash=True):
+    """The databases (sorted) and the tables (by ID) of a backup that br took."""
+
+    databases: tuple[str, ...] = ()
+    tables: tuple[ScopedTable, ...] = ()
+    ddl: DdlEffects = DdlEffects()
+
+    @property
+    def is_cluster(self) -> bool:
+        """Whether it has the system tables beside other databases, as `br backup full` writes."""
+        return "mysql" in self.database_keys and len(self.databases) > 1
+
+    @property
+    def database_keys(self) -> frozenset[str]:
+        """The database names in lower case, in which TiDB compares them."""
+        return frozenset(name.lower() for name in self.databases)
+
+    @property
+    def physical_ids(self) -> frozenset[int]:
+        """The IDs of all tables and partitions."""
+        return frozenset(each for table in self.tables for each in table.physical_ids)
+
+    def tables_not_in(self, other: TableScope) -> list[ScopedTable]:
+        """Return the tables that `other` does not have, neither by ID nor by name.
+
+        RENAME TABLE keeps the ID of a table, and TRUNCATE TABLE keeps its name.
+        """
+        different = set(self.tables).difference(other.tables)
+        if not different:
+            return []
+        ids = {table.id for table in other.tables}
+        names = {(table.database.lower(), table.name.lower()) for table in other.tables}
+        return [
+            table
+            for table in sorted(different, key=lambda table: table.full_name)
+            if table.id not in ids and (table.database.lower(), table.name.lower()) not in names
+        ]
+
+    def tables_needing_base(self) -> list[ScopedTable]:
+        """Return the user tables of an incremental backup that existed when it started."""
+        created = self.ddl.created
+        return [table for table in self.tables if table.id not in created and not table.is_system]
+
+    def can_follow(self, base: TableScope) -> bool:
+        """Return whether this incremental backup and `base` are of the same databases.
+
+        Single tables may still be missing in `base`; the chain's coverage reports those.
+        """
+        ids, needed = base.physical_ids, self.tables_needing_base()
+        found = base.database_keys | {table.database.lower() for table in needed if table.id in ids}
+        is_related = bool(found & self.database_keys)
+        return is_related and all(table.database.lower() in found for table in needed)
+
+    def describe(self) -> str:
+        """Return a short phrase such as ``database `shop` (41 tables)``."""
+        if not self.databases:
+            return "no tables"
+        if len(self.tables) == len(self.databases) == 1:
+            return describe_tables(self.tables)
+        return f"{_listed('database', list(map(_quoted, self.databases)))} ({self._table_count})"
+
+    @property
+    def _table_count(self) -> str:
+        return "1 table" if len(self.tables) == 1 else f"{len(self.tables):,} tables"
+
+
+def describe_tables(tables: Iterable[ScopedTable]) -> str:
+    """Return a short phrase that names the first few tables and counts the rest."""
+    return _listed("table", [f"{_quoted(each.database)}.{_quoted(each.name)}" for each in tables])
+
+
+def _listed(noun: str, names: list[str]) -> str:
+    more = f" and {len(names) - _SHOWN_NAMES:,} more" if len(names) > _SHOWN_NAMES else ""
+    return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:_SHOWN_NAMES])}{more}"
+
+
+def _quoted(name: str) -> str:
+    """Quote a name as SQL does, which is also how `--redact` finds it in a message."""
+    return "`" + name.replace("`", "``") + "`"
+
+
+def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
+    """Return all keys of these tables or partitions; `keyspace` is the prefix of API V2."""
+    return KeySet.of(
+        KeyRange(keyspace + table_prefix(each), keyspace + table_prefix(each + 1))
+        for each in physical_ids
+        if 0 < each < (1 << 63) - 1
+    )
+
+
+def read_table_scope(
+    backup_dir: BackupDir, start_ts: int, *, is_empty_of_br: bool
+) -> TableScope | None:
+    """Read the scope of a backup of tables that starts at `start_ts` (0 for a full backup).
+
+    Return None if it has no schemas and is not `is_empty_of_br`, which means that br found nothing
+    to back up: TiKV's backup endpoint was then called by another program.
+    Raise as `BackupDir.load_meta` does.
+    """
+    databases: set[str] = set()
+    tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)
+    if not databases and not is_empty_of_br:
+        return None
+    scope = TableScope(tuple(sorted(databases)), _intern(tuple(tables)))
+    return replace(scope, ddl=_read_ddl_effects(backup_dir, start_ts)) if start_ts else scope
+
+
+def _read_tables(backup_dir: BackupDir, databases: set[str]) -> Iterator[ScopedTable]:
+    """Yield the tables, and add the names of all databases to `databases`."""
+    from bkctl.tidb.schema.meta_reader import read_database, read_table
+
+    encoded, database = b"", None
+    for entry in schema_entries(backup_dir):
+        schema = parsed(backup_pb2.Schema, entry.encoded, backup_dir.where)
+        if database is None or schema.db != encoded:
+            encoded, database = schema.db, read_database(schema.db)
+            databases.add(database.name)
+        if schema.table:
+            table = read_table(database, schema.table)
+            partition_ids = table.physical_ids[1:]
+            yield ScopedTable(
+                database.name, database.id, table.name, table.id, partition_ids, database.is_system
+            )
+
+
+def _read_ddl_effects(backup_dir: BackupDir, start_ts: int) -> DdlEffects:
+    from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
+
+    created, exchanged, rows, indexes = set[int](), set[int](), set[int](), set[int]()
+    for job in ddl_jobs(backup_dir):
+        if job.type == EXCHANGE_PARTITION:
+            exchanged.add(job.table_id)
+        if job.creates_tables:
+            created |= job.resulting_ids
+        if job.start_ts <= start_ts and job.backfills_rows:
+            rows |= job.resulting_ids
+        if job.start_ts <= start_ts and job.backfills_indexes:
+            indexes |= job.resulting_ids
+    return DdlEffects(*map(frozenset, (created, exchanged, rows, indexes)))
+
+
+def _intern(value: _H) -> _H:
+    return cast(_H, _interned.setdefault(value, value))

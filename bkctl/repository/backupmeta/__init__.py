@@ -1,0 +1,1 @@
+"""br's backup metadata format."""

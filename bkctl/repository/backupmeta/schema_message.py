@@ -1,0 +1,64 @@
+"""Reads a Schema message of an archive: what it says of a database, or of a table.
+
+db, table       kept, with the sums
+stats           passed over: statistics may be many times as large
+stats_index     objects beside backupmeta that hold them
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from bkctl.codec.proto import backup_pb2
+from bkctl.codec.stream import ByteStream
+from bkctl.errors import CorruptionError, StorageError
+from bkctl.repository.backupmeta.proto_fields import fields_of, take_entry
+from bkctl.storage.base import check_name
+
+_MAX_SCHEMA_BYTES = 64 << 20
+_TABLE, _STATS, _STATS_INDEX = 2, 7, 8
+
+
+class StatsObject(Struct, frozen=True):
+    """An object with statistics: `size` bytes as stored, `sha256` is of its plaintext."""
+
+    name: str
+    size: int
+    sha256: bytes
+    cipher_iv: bytes = b""
+
+
+class SchemaEntry(Struct, frozen=True):
+    """A Schema message without its statistics, encoded; a database without tables has no table."""
+
+    encoded: bytes
+    has_table: bool
+    statistics: tuple[StatsObject, ...] = ()
+
+
+def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
+    """Read the Schema message that ends at the offset `end`."""
+    kept = bytearray()
+    has_table = False
+    statistics: list[StatsObject] = []
+    for field in fields_of(stream, end, where):
+        if field.number == _STATS:
+            continue
+        if field.number == _STATS_INDEX and field.is_bytes:
+            entry = take_entry(backup_pb2.StatsFileIndex, stream, field, where)
+            if entry.name:
+                statistics.append(_stats_object(entry, where))
+            continue
+        if len(kept) + field.size > _MAX_SCHEMA_BYTES:
+            raise CorruptionError(f"{where}: a schema of {len(kept) + field.size} bytes")
+        has_table |= field.number == _TABLE and field.size > 0
+        kept += field.encoded + (stream.take(field.size) if field.is_bytes else b"")
+    return SchemaEntry(bytes(kept), has_table, tuple(statistics))
+
+
+def _stats_object(entry: backup_pb2.StatsFileIndex, where: str) -> StatsObject:
+    try:
+        check_name(entry.name)
+    except StorageError as e:
+        raise CorruptionError(f"{where}: {e}") from None
+    return StatsObject(entry.name, entry.size_enc, entry.sha256, entry.cipher_iv)

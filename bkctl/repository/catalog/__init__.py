@@ -1,0 +1,1 @@
+"""List the backups of a repository, with their scopes and chains."""

@@ -1,0 +1,336 @@
+"""Chains: which backups build on which, and what to restore, in order, for one of them.
+
+    full (0, A]  <-  incremental (A, B]  <-  incremental (B, C]
+
+An incremental names its base, which may have been merged since. One taken by hand may name none:
+then that is a backup of the same data that ends exactly where it starts. br never names one, and
+may have backed up several databases at that timestamp, so their scopes decide. Several may build on
+one, so chains form trees. One whose base is missing is an orphan: it restores to nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from difflib import get_close_matches
+
+from msgspec import Struct
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.repository.backupmeta.names import LATEST
+from bkctl.repository.catalog.latest import check_unambiguous, store_states, without_br_subsets
+from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+
+
+class ChainNode(Struct, frozen=True):
+    """A backup, whether it has all it builds on, and what builds on it, oldest first."""
+
+    backup: BackupSummary
+    is_orphan: bool
+    children: tuple[ChainNode, ...]
+
+
+class Chains:
+    """The backups of one repository, by what they build on; `where` is the repository's URL."""
+
+    def __init__(self, where: str, backups: Iterable[BackupSummary]) -> None:
+        self._where = where
+        self._by_name = {backup.name: backup for backup in sorted(backups, key=_age_order)}
+        self._states = store_states(each for each in self._by_name.values() if each.is_complete)
+        self._bases: dict[str, BackupSummary] = {}
+        self._orphans: set[str] = set()
+        self._ending: dict[int | None, list[BackupSummary]] = {}
+        for backup in self._by_name.values():
+            self._ending.setdefault(backup.facts.end_ts, []).append(backup)
+        # Oldest first, so that every base has been placed before what builds on it.
+        for backup in self._by_name.values():
+            if backup.facts.kind == "incr" and backup.state is not BackupState.UNFINISHED:
+                self._place(backup)
+
+    def _place(self, backup: BackupSummary) -> None:
+        base = self.find_base(backup)
+        if base is None:
+            self._orphans.add(backup.name)
+            return
+        self._bases[backup.name] = base
+        if base.name in self._orphans:
+            self._orphans.add(backup.name)
+
+    def find_base(self, backup: BackupSummary) -> BackupSummary | None:
+        """What a backup builds on, or would if it were finished; None if there is no such."""
+        facts = backup.facts
+        if facts.kind != "incr":
+            return None
+        ending = self._ending.get(facts.base_end_ts or facts.start_ts, [])
+        bases = [base for base in ending if _is_base(base, backup)]
+        if facts.base:
+            named = [base for base in bases if _is_named(base, facts)]
+            # Only releases that went by the end alone took any that ends there for the one named.
+            bases = named if named or facts.base_end_ts or facts.has_plain_pairs else bases
+        return max(
+            bases,
+            key=lambda base: (_scope_fit(base.facts, facts), self._preference(base, facts.base)),
+            default=None,
+        )
+
+    def _preference(
+        self, base: BackupSummary, named: str = ""
+    ) -> tuple[bool, bool, bool, bool, float, bool, str]:
+        """Of several bases the one that is whole, complete to its root, and needs least.
+
+        Of copies it is the one that is `named`: another may not be all there.
+        """
+        return (
+            base.is_complete,
+            base.name not in self._orphans,
+            not base.facts.is_lacking,
+            base.facts.kind != "incr",
+            base.created,
+            base.name == named,
+            base.name,
+        )
+
+    @property
+    def oldest_first(self) -> tuple[BackupSummary, ...]:
+        """All backups, oldest first, none before what it builds on."""
+        return tuple(self._by_name.values())
+
+    @property
+    def roots(self) -> tuple[ChainNode, ...]:
+        """All trees, oldest first: full and raw backups, orphans, and what is no backup."""
+        children: dict[str, list[BackupSummary]] = {}
+        for name, base in self._bases.items():
+            children.setdefault(base.name, []).append(self._by_name[name])
+        nodes: dict[str, ChainNode] = {}
+        # Youngest first, as a base is never younger than what builds on it.
+        for backup in reversed(self._by_name.values()):
+            grown = tuple(nodes[child.name] for child in children.get(backup.name, ()))
+            nodes[backup.name] = ChainNode(backup, backup.name in self._orphans, grown)
+        return tuple(nodes[name] for name in self._by_name if name not in self._bases)
+
+    def is_orphan(self, backup: BackupSummary) -> bool:
+        """Whether the backup, or one that it builds on, has no base in the repository."""
+        return backup.name in self._orphans
+
+    def base_of(self, backup: BackupSummary) -> BackupSummary | None:
+        """What an incremental builds on; None for an orphan and all other backups."""
+        return self._bases.get(backup.name)
+
+    def chain_of(self, backup: BackupSummary) -> list[BackupSummary]:
+        """The backup with all it builds on, in the order to restore them.
+
+        One of them may be damaged. Raises UsageError for an orphan.
+        """
+        chain = list(self.line_of(backup))[::-1]
+        if backup.name in self._orphans:
+            first = chain[0].facts
+            wanted = first.base or f"one that ends at {first.start_ts}"
+            if first.br_tables is not None:
+                wanted = f"a backup of {first.br_tables.describe()} that ends at {first.start_ts}"
+            named = self._by_name.get(first.base)
+            if named is not None and named.is_complete:
+                wanted += " as it was before that was taken anew"
+            raise UsageError(
+                f"{self._where}: backup {backup.name} needs {wanted}, and there is none; bring it "
+                "back, or take another backup"
+            )
+        return chain
+
+    def line_of(self, backup: BackupSummary | None) -> Iterator[BackupSummary]:
+        """The backup, and what there is of all it builds on, newest first."""
+        while backup is not None:
+            yield backup
+            backup = self._bases.get(backup.name)
+
+    def look_up(
+        self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
+    ) -> BackupSummary:
+        """The backup called `name`, whatever its state, or the newest complete one for `latest`.
+
+        That is the store's `store_id`, if given. With `prefer_whole`, one that is not limited to
+        some keys, if there is any. Raises UsageError for an unknown name, and for `latest` if there
+        is none, or there are those of several stores; DamagedBackupError if all that is there is.
+        """
+        if name == LATEST:
+            return self._newest(self._complete(store_id), prefer_whole)
+        backup = self._by_name.get(name)
+        if backup is None:
+            close = get_close_matches(name, self._by_name, 1)
+            hint = f"did you mean {close[0]}?" if close else "see what there is with bkctl list"
+            raise UsageError(f"{self._where}: there is no backup {name!a}; {hint}")
+        return backup
+
+    def find(
+        self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
+    ) -> BackupSummary:
+        """As `look_up`, of backups that were finished; UsageError for another."""
+        backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
+        if backup.state is BackupState.UNFINISHED:
+            by = f" (begun by {backup.claimed_by})" if backup.claimed_by else ""
+            raise UsageError(
+                f"{self._where}: backup {name} is unfinished{by} and cannot be used; "
+                "see what there is with bkctl list"
+            )
+        return backup
+
+    def store_state(self, backup: BackupSummary) -> int:
+        """Rank a backup among those with the same commits; see `store_states`."""
+        return self._states.get(backup.name, 0)
+
+    def find_at(
+        self, ts: int, *, prefer_whole: bool = False, store_id: int | None = None
+    ) -> BackupSummary:
+        """The newest complete backup that ends at or before `ts`; UsageError if there is none.
+
+        `prefer_whole` and `store_id` as for `look_up`.
+        """
+        complete = self._complete(store_id)
+        not_after = [backup for backup in complete if (backup.facts.end_ts or 0) <= ts]
+        if not not_after:
+            ends = [backup.facts.end_ts or 0 for backup in complete]
+            raise UsageError(
+                f"{self._where}: no backup ends at {ts} ({format_ts(ts)}) or before it; "
+                + (f"the first ends at {min(ends)} ({format_ts(min(ends))})" if ends else "none is")
+            )
+        return self._newest(not_after, prefer_whole)
+
+    def newest(self, is_wanted: Callable[[BackupSummary], bool]) -> BackupSummary | None:
+        """The newest complete backup that `is_wanted`; of several with one end the one to use."""
+        wanted = [backup for backup in self._by_name.values() if backup.is_whole]
+        return max(filter(is_wanted, wanted), key=self._order, default=None)
+
+    def _order(self, backup: BackupSummary) -> tuple[object, ...]:
+        facts = backup.facts
+        recency = facts.reach, self.store_state(backup), backup.as_of, facts.end_ts or 0
+        return (
+            *recency,
+            len(facts.br_tables.tables if facts.br_tables else ()),
+            self._preference(backup),
+        )
+
+    def _complete(self, store_id: int | None) -> list[BackupSummary]:
+        complete = [backup for backup in self._by_name.values() if backup.is_whole]
+        if not complete:
+            there_is_none = f"{self._where}: holds no complete backup"
+            partial = [name for name, backup in self._by_name.items() if backup.is_complete]
+            if partial:
+                raise UsageError(
+                    f"{there_is_none} but {partial[-1]}, which is partial; give its name"
+                )
+            for backup in self._by_name.values():
+                check_has_snapshot(self._where, backup)
+                if backup.state is BackupState.DAMAGED:
+                    raise DamagedBackupError(f"{there_is_none}; {backup.name} is damaged")
+            raise UsageError(f"{there_is_none}; check the URL")
+        return complete if store_id is None else self._of_store(complete, store_id)
+
+    def _of_store(self, backups: list[BackupSummary], store_id: int) -> list[BackupSummary]:
+        found = [backup for backup in backups if backup.is_of(store_id)]
+        if not found:
+            known = sorted({backup.facts.store_id or 0 for backup in backups} - {0})
+            there = (
+                f"there are those of {', '.join(map(str, known[:8]))}" if known else "none tells"
+            )
+            raise UsageError(
+                f"{self._where}: holds no complete backup of store {store_id} alone; {there}"
+            )
+        return found
+
+    def _newest(self, backups: list[BackupSummary], prefer_whole: bool) -> BackupSummary:
+        if prefer_whole:
+            backups = [each for each in backups if not each.facts.scope.has_own_limits] or backups
+        backups = without_br_subsets(backups)
+        # What lacks some of what it was asked for is no newer state of the rest.
+        backups = [each for each in backups if not each.facts.is_lacking] or backups
+        stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
+        known = sorted((cluster, store) for cluster, store in stores if cluster and store)
+        if len(known) > 1:
+            shown = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])
+            by_store = "with --store-id, or " if len({store for _, store in known}) > 1 else ""
+            raise UsageError(
+                f"{self._where}: holds backups of several stores ({shown}); "
+                f"choose one {by_store}by its name"
+            )
+        newest = max(backups, key=self._order)
+        check_unambiguous(self._where, newest, backups)
+        return newest
+
+
+def check_has_snapshot(where: str, backup: BackupSummary) -> None:
+    """Raise UsageError for a log backup, and for a backup whose metadata needs another key."""
+    if backup.state is BackupState.ENCRYPTED:
+        raise UsageError(f"{where}: backup {backup.name} is {backup.remark}")
+    if backup.state is BackupState.LOG:
+        raise UsageError(
+            f"{where}: {backup.name} is a br log backup, which contains only changes. Apply it "
+            "with br restore point, or specify a full or incremental backup"
+        )
+
+
+def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
+    """Rank a possible base: by how few tables it is missing, then by having the same scope."""
+    tables, theirs = facts.br_tables, base.br_tables
+    if tables is None:
+        return -(theirs is not None), base.tables == facts.tables
+    if theirs is None:
+        return -len(tables.tables) * bool(base.tables), False
+    ids = theirs.physical_ids
+    missing = sum(table.id not in ids for table in tables.tables_needing_base())
+    return -missing, theirs.databases == tables.databases
+
+
+def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
+    """Oldest first, no incremental before what it can build on; last what no timestamp is known of.
+
+    An incremental over nothing, (A, A], comes behind all else that ends at A.
+    """
+    facts = backup.facts
+    return (
+        facts.end_ts is None,
+        facts.end_ts or 0,
+        facts.start_ts or 0,
+        backup.created,
+        backup.name,
+    )
+
+
+def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
+    """Whether a backup that ends where `backup` begins is of the same data, as far as is known."""
+    one, other = base.facts, backup.facts
+    return (
+        base.state is not BackupState.UNFINISHED
+        and not one.is_partial
+        and one.mode == other.mode
+        and _is_older(one, other)
+        and _agree(one.cluster_id, other.cluster_id)
+        and _agree(one.store_id, other.store_id)
+        and _agree(one.window, other.window)
+        and (not (one.br_tables and other.br_tables) or other.br_tables.can_follow(one.br_tables))
+        and (one.mode != "raw" or (one.cf or "default") == (other.cf or "default"))
+    )
+
+
+def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
+    """Whether a backup is the one that another names, or merged from it: not one taken anew."""
+    own = base.facts
+    if facts.base not in (base.name, *own.same_as):
+        return False
+    # Earlier releases wrote none of these down.
+    is_known = bool(own.merged_sha256 if own.is_merged else own.sha256)
+    return not (is_known and facts.base_sha256) or facts.base_sha256 in (
+        own.sha256,
+        own.merged_sha256,
+    )
+
+
+def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
+    """Whether a base comes first, so that no chain can lead back to itself."""
+    end_ts, start_ts = base.end_ts or 0, facts.start_ts or 0
+    if facts.end_ts is None or end_ts < facts.end_ts:
+        return base.kind != "incr" or (base.start_ts or 0) < end_ts
+    is_empty = start_ts == facts.end_ts == end_ts
+    return is_empty and (base.kind != "incr" or (base.start_ts or 0) < end_ts)
+
+
+def _agree(one: object, other: object) -> bool:
+    return one is None or other is None or one == other

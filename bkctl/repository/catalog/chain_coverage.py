@@ -1,0 +1,289 @@
+"""Which keys a chain is whole for: what each of its backups covered, put together.
+
+    full      covers A B     whole for A B
+    incr 1    covers A       whole for A; of B, changes are missing: what is there of it is stale
+    incr 2    covers A B*    whole for A B; B was taken in full again, and replaces what was before
+
+A key that is taken from a timestamp on is whole only if the backup before ends there and is whole
+for it. A backup of tables that br took covers these tables, and no other keys. Other backups that
+do not say what they covered count as covering what they were asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial, reduce
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.errors import CorruptionError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through, told_through
+from bkctl.repository.backup_dir.report import Report, StoreLineage
+from bkctl.repository.backup_dir.table_scope import TableScope, keys_of_ids, read_table_scope
+from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
+from bkctl.repository.backupmeta.key_set import (
+    ALL_KEYS,
+    NO_KEYS,
+    Content,
+    CoveredKeys,
+    KeyRange,
+    KeySet,
+    UncoveredKeys,
+)
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.storage.base import Storage, read_many
+from bkctl.store.datadir.store_ident import API_V2
+
+_OWN_WRITER = "bkctl "
+_KEYSPACE_SIZE = 4
+_BACKFILLED = "a DDL job was writing them while its base backup was taken"
+_NO_REPORT = "its report.json is missing, which says what else it covered"
+
+
+class ChainLink(Struct, frozen=True):
+    """One backup of a chain: what it covered, through when, and what it was asked for.
+
+    `lineages` are those of the stores that it was taken of, `contents` tell what its chain shows.
+    `is_of_tables` marks a backup of br, whose `window` is the keys of its tables. `possibly_new`
+    pairs the keys of a table with those of its partitions that may be newer than the base backup.
+    """
+
+    name: str
+    covered: tuple[CoveredKeys, ...]
+    window: KeySet
+    uncovered: tuple[UncoveredKeys, ...] = ()
+    lineages: tuple[StoreLineage, ...] = ()
+    contents: tuple[Content, ...] = ()
+    is_of_tables: bool = False
+    possibly_new: tuple[tuple[KeySet, KeySet], ...] = ()
+
+    @property
+    def keys(self) -> KeySet:
+        """All keys that it covered."""
+        return KeySet.of(each.keys for each in self.covered)
+
+    @property
+    def in_full(self) -> KeySet:
+        """The keys that it covered in full."""
+        return KeySet.of(each.keys for each in self.covered if not each.start_ts)
+
+
+class Hole(Struct, frozen=True):
+    """Keys of which a chain has something, and is not whole: `lacking` left them out.
+
+    `other` is a backup that has files of them: an older one, out of date by now, or a later one,
+    which has changes and not what they change. `what` names the keys, and why they were left out.
+    """
+
+    keys: KeySet
+    lacking: str
+    other: str
+    what: str
+
+    def __str__(self) -> str:
+        return f"backup {self.lacking} left out {self.what}, of which {self.other} has files"
+
+
+class ChainCoverage(Struct, frozen=True):
+    """What a chain is whole for at its end.
+
+    `usable` is, for each backup, for which keys its files count; `holes` what the chain has
+    something of and is not whole for; `uncovered` what it was asked for and never had. `through`
+    tells through when it has all that the cluster acknowledged. `scope` is the keys of the tables
+    if br took the last backup, and otherwise all keys.
+    """
+
+    whole: KeySet
+    usable: tuple[KeySet, ...]
+    holes: tuple[Hole, ...]
+    uncovered: KeySet
+    through: Through = NOT_COMPLETE
+    scope: KeySet = ALL_KEYS
+
+
+def link_of(
+    backup_dir: BackupDir, meta: BackupMeta, report: Report | None, window: KeyRange | None
+) -> ChainLink:
+    """Return the keys that a backup covered. Raise StorageError."""
+    name = backup_dir.name
+    if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
+        is_empty = bool(meta.br_version) and not meta.files
+        try:
+            tables = read_table_scope(backup_dir, meta.start_version, is_empty_of_br=is_empty)
+        except CorruptionError:
+            # The catalog and verify report the corrupt schemas. Only the files' keys are certain.
+            tables = TableScope()
+        if tables is not None:
+            return _link_of_tables(name, meta, tables)
+    asked = ALL_KEYS if window is None else KeySet.of([window])
+    start_ts = meta.start_version
+    if report is not None and report.covered is not None:
+        covered = report.covered
+    elif report is None and _is_own(meta):
+        # Its report is lost. What the files reach over is sure; an incremental one has none of keys
+        # that did not change, and none of those that it left out.
+        covered = tuple(CoveredKeys(file.keys, file.start_version) for file in meta.files)
+    else:
+        left_out = KeySet.of(report.gaps) if report is not None else NO_KEYS
+        covered = tuple(CoveredKeys(keys, start_ts) for keys in (asked - left_out).ranges)
+    uncovered = (*report.lost, *report.uncovered) if report is not None else ()
+    if report is None and start_ts:
+        uncovered = tuple(UncoveredKeys(keys, 0, _NO_REPORT) for keys in asked.ranges)
+    if any(each.through is None for each in covered):
+        told = told_through(report, meta.end_version, is_own=_is_own(meta))
+        if report is not None and any(each.above for each in report.replicas):
+            told = 0  # of which keys that is was not written down
+        covered = tuple(replace(each, through=told) for each in covered)
+    if report is None:
+        return ChainLink(name, covered, asked, uncovered)
+    return ChainLink(name, covered, asked, uncovered, report.lineages, report.contents)
+
+
+def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
+    """Return the link of a backup of tables that br took."""
+    first_key = meta.files[0].start_key if meta.files else b""
+    in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
+    keys_of = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
+    ids, ddl = scope.physical_ids, scope.ddl
+    window = keys_of(ids) | KeySet.of(file.keys for file in meta.files)
+    incomplete = keys_of(ids & ddl.incomplete_rows) | KeySet.of(
+        KeyRange(keys.start_key + b"_i", keys.start_key + b"_j")
+        for each in ids & ddl.incomplete_indexes
+        for keys in keys_of((each,)).ranges
+    )
+    new = keys_of(ids & ddl.created) - incomplete
+    parts = ((new, 0), (window - incomplete - new, meta.start_version))
+    covered = tuple(
+        CoveredKeys(keys, start_ts, meta.end_version)
+        for own, start_ts in parts
+        for keys in own.ranges
+    )
+    # An upgrade of TiDB creates system tables without a DDL job.
+    system = keys_of(table.id for table in scope.tables if table.is_system)
+    partitions = (
+        (keys_of((table.id,)), keys_of(set(table.partition_ids) - ddl.exchanged))
+        for table in scope.tables
+        if table.partition_ids
+    )
+    return ChainLink(
+        name,
+        covered,
+        window,
+        tuple(UncoveredKeys(keys, 0, _BACKFILLED) for keys in incomplete.ranges),
+        is_of_tables=True,
+        possibly_new=((NO_KEYS, system), *partitions) if meta.start_version else (),
+    )
+
+
+def _is_own(meta: BackupMeta) -> bool:
+    return meta.br_version.startswith(_OWN_WRITER)
+
+
+class ChainSoFar(Struct, frozen=True):
+    """What a chain comes to up to its `last` backup: it has something of the keys that are `known`.
+
+    `all_holes` are those it ever had, be they filled by now.
+    """
+
+    last: ChainLink | None = None
+    whole: KeySet = NO_KEYS
+    known: KeySet = NO_KEYS
+    all_holes: tuple[Hole, ...] = ()
+    through: Through = NOT_COMPLETE
+
+    def then(self, link: ChainLink) -> ChainSoFar:
+        """What it comes to with one more backup."""
+        if link.is_of_tables:
+            return self._within(link.window)._then(self._with_new_partitions(link))
+        return self._then(link)
+
+    def _then(self, link: ChainLink) -> ChainSoFar:
+        keys, in_full, holes = link.keys, link.in_full, self.all_holes
+        since = keys - in_full
+        if self.last is not None and (gone := self.whole - keys):
+            holes += (_hole(gone, link, self.last),)
+        if baseless := since - self.known:
+            holes += (_hole(baseless, self.last or link, link),)
+        known = self.known | keys
+        if link.is_of_tables and (incomplete := link.window - known):
+            holes, known = (*holes, _hole(incomplete, link, link)), link.window
+        whole = in_full | (since & self.whole)
+        return ChainSoFar(link, whole, known, holes, self.through.after(link.covered))
+
+    def _within(self, keys: KeySet) -> ChainSoFar:
+        """Forget all other keys: their tables were dropped, or are outside the chain's scope."""
+        holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
+        return replace(self, whole=self.whole & keys, known=self.known & keys, all_holes=holes)
+
+    def _with_new_partitions(self, link: ChainLink) -> ChainLink:
+        """Mark as complete in `link` the partitions that were added to tables of the chain."""
+        candidates = KeySet.of(
+            keys
+            for table, partitions in link.possibly_new
+            if all(map(self.whole.has, table.ranges))
+            for keys in partitions.ranges
+        )
+        new = candidates - self.known
+        covered = tuple(
+            replace(each, keys=keys, start_ts=start_ts)
+            for each in link.covered
+            for added in (new.within(each.keys),)
+            for part, start_ts in ((added, 0), (KeySet((each.keys,)) - added, each.start_ts))
+            for keys in part.ranges
+        )
+        return replace(link, covered=covered)
+
+    @property
+    def holes(self) -> tuple[Hole, ...]:
+        """What it has something of, and is not whole for."""
+        return tuple(
+            replace(each, keys=left) for each in self.all_holes if (left := each.keys - self.whole)
+        )
+
+    @property
+    def uncovered(self) -> KeySet:
+        """What it was asked for, and never had."""
+        return NO_KEYS if self.last is None else self.last.window - self.known
+
+
+def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
+    """Put together what the backups of a chain, oldest first, covered."""
+    end = reduce(ChainSoFar.then, links, ChainSoFar())
+    usable, left = [], end.whole
+    for link in reversed(links):
+        usable.append(left)
+        left -= link.in_full
+    scope = end.last.window if end.last is not None and end.last.is_of_tables else ALL_KEYS
+    return ChainCoverage(
+        end.whole, tuple(usable[::-1]), end.holes, end.uncovered, end.through, scope
+    )
+
+
+def _hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
+    for each in lacking.uncovered:
+        if KeySet((each.keys,)) & keys:
+            what = f"region {each.region_id}" if each.region_id else _shown(each.keys)
+            return Hole(keys, lacking.name, other.name, f"{what} ({each.reason})")
+    return Hole(keys, lacking.name, other.name, _shown(keys.ranges[0]))
+
+
+def _shown(keys: KeyRange) -> str:
+    return f"keys {keys.start_key.hex().upper()} to {keys.end_key.hex().upper() or 'the end'}"
+
+
+def read_links(storage: Storage, chain: Iterable[BackupSummary]) -> list[ChainLink]:
+    """Read what the backups of a chain say of the keys they covered.
+
+    Raises UsageError or CorruptionError where one cannot be read, StorageError.
+    """
+
+    def read(backup: BackupSummary) -> ChainLink:
+        backup_dir = open_backup(storage, backup.name)
+        meta, report = backup_dir.read_meta(), backup_dir.read_report()
+        return link_of(backup_dir, meta, report, backup.facts.window)
+
+    return read_many(read, chain)

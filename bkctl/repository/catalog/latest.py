@@ -1,0 +1,81 @@
+"""The rules by which `latest` and `--at` choose among backups of different scopes and states."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from bkctl.errors import UsageError
+from bkctl.repository.backup_dir.table_scope import describe_tables
+from bkctl.repository.catalog.summary import BackupSummary
+
+
+def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
+    """Rank backups that contain the same commits by the state in which they saw their stores.
+
+    Dropped tables, imports and GC change a store without a commit, and the clock of the machine may
+    be wrong, so RocksDB's sequence numbers decide. The result maps each name to a number that is
+    larger for a later state. It is 0 for all backups of a tie that are not of the same stores.
+    """
+    ties: dict[tuple[int | None, int], list[BackupSummary]] = {}
+    for backup in backups:
+        ties.setdefault((backup.facts.cluster_id, backup.facts.reach), []).append(backup)
+    states = {}
+    for tied in ties.values():
+        stores = {frozenset(each.store_id for each in backup.facts.sequences) for backup in tied}
+        for backup in tied:
+            total = sum(each.sequence for each in backup.facts.sequences)
+            states[backup.name] = total if len(stores) == 1 else 0
+    return states
+
+
+def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
+    """Leave out br's backups of selected databases if there is a backup of the entire cluster."""
+    if not any(backup.facts.scope.is_unlimited for backup in backups):
+        return backups
+    return [backup for backup in backups if not backup.facts.scope.is_br_subset]
+
+
+def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[BackupSummary]) -> None:
+    """Raise UsageError if `newest` and another backup of br have no database in common."""
+    tables = newest.facts.scope.tables
+    if tables is None or tables.is_cluster:
+        return
+    for other in reversed(others):
+        theirs = other.facts.scope.tables
+        if theirs is None or not theirs.databases:
+            continue
+        if tables.database_keys.isdisjoint(theirs.database_keys):
+            raise UsageError(
+                f"{where}: cannot choose the latest backup, because the backups are of different "
+                f"databases: {newest.name} has {tables.describe()}, and {other.name} has "
+                f"{theirs.describe()}. Specify the backup by name; bkctl list shows them"
+            )
+
+
+def scope_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
+    """Yield warnings if `chosen` is older than a narrower backup, or narrower than another one."""
+    scope, end_ts = chosen.facts.scope, chosen.facts.end_ts or 0
+    others = [backup for backup in reversed(oldest_first) if backup.facts.scope != scope]
+    for other in others:
+        if (other.facts.end_ts or 0) > end_ts and not other.facts.scope.is_unlimited:
+            yield (
+                f"using backup {chosen.name}. Specify {other.name} by name to use that newer "
+                f"backup, which has only {other.facts.scope.describe()}"
+            )
+            break
+    for other in others:
+        theirs = other.facts.scope
+        if scope.tables is not None and theirs.tables is not None:
+            missing = theirs.tables.tables_not_in(scope.tables)
+            if missing and (other.facts.end_ts or 0) <= end_ts:
+                yield (
+                    f"using backup {chosen.name}, which does not have {describe_tables(missing)} "
+                    f"of backup {other.name} (dropped since then, or left out by br's filter)"
+                )
+                return
+        elif not scope.is_unlimited and (theirs.is_unlimited or scope.filters != theirs.filters):
+            yield (
+                f"using backup {chosen.name}. Backup {other.name} has a different scope; "
+                f"{chosen.name} has only {scope.describe()}"
+            )
+            return

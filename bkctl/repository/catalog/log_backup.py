@@ -1,0 +1,106 @@
+"""Recognize the directory of a br log backup, and determine the time range that it can restore.
+
+    backupmeta                          the start timestamp, without an end and without files
+    v1/backupmeta/*.meta                one for each flush of a store; it names data files
+    v1/DATE/HOUR/STORE/*.log            the data files
+    v1/global_checkpoint/STORE.ts       the log is complete up to the largest of these
+    v1_stream_trancate_safepoint.txt    `br log truncate` removed the log before this timestamp
+
+A log backup is not part of any backup chain: `br restore point` applies it to a full backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from bkctl.codec.stream import ByteStream
+from bkctl.codec.varint import decode_uvarint
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
+from bkctl.repository.backupmeta.proto_fields import fields_of
+from bkctl.storage.base import NotFoundError, Storage
+
+METADATA_FOLDER = f"{LOG_DATA_FOLDER}/backupmeta"
+CHECKPOINT_FOLDER = f"{LOG_DATA_FOLDER}/global_checkpoint"
+MIGRATIONS_FOLDER = f"{LOG_DATA_FOLDER}/migrations"
+
+_CHECKPOINT_SIZE = 8
+_MAX_TEXT = 4096
+# Fields of Metadata that list data files, each with the fields of their path and their size.
+_DATA_FILE_FIELDS = {1: (2, 14), 6: (1, 6)}
+
+
+class LogRange(Struct, frozen=True):
+    """The timestamps between which `br restore point` can restore from a log backup."""
+
+    start_ts: int
+    end_ts: int
+
+
+def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict[str, int]:
+    """Return the sizes of the files below `folder`, by their names in the log backup."""
+    prefix = backup_dir.object_name("")
+    listed = storage.list(backup_dir.object_name(folder))
+    return {info.name.removeprefix(prefix): info.size for info in listed}
+
+
+def read_log_range(storage: Storage, backup_dir: BackupDir, task_start_ts: int) -> LogRange:
+    """Read the restorable range of a log backup. Raise CorruptionError or StorageError."""
+    start_ts = max(task_start_ts, _read_truncation(backup_dir))
+    checkpoints = (
+        _read_checkpoint(backup_dir, name)
+        for name in list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
+        if name.endswith(".ts")
+    )
+    return LogRange(start_ts, max([start_ts, *checkpoints]))
+
+
+def read_data_files(backup_dir: BackupDir, metadata_name: str) -> Iterator[tuple[str, int]]:
+    """Yield the name and the size of each data file that a `.meta` file lists."""
+    where = f"{backup_dir.where}: {metadata_name}"
+    with backup_dir.open_index(metadata_name) as stored:
+        stream = stored.whole()
+        for field in fields_of(stream, stored.size, where):
+            if field.is_bytes and field.number in _DATA_FILE_FIELDS:
+                numbers = _DATA_FILE_FIELDS[field.number]
+                yield _read_data_file(stream, field.start + field.size, *numbers, where)
+
+
+def _read_data_file(
+    stream: ByteStream, end: int, path_field: int, size_field: int, where: str
+) -> tuple[str, int]:
+    path, size = "", 0
+    for field in fields_of(stream, end, where):
+        if field.number == path_field and field.is_bytes and field.size <= _MAX_TEXT:
+            path = stream.take(field.size).decode(errors="replace")
+        elif field.number == size_field and not field.is_bytes:
+            size = decode_uvarint(field.value, 0)[0]
+    return path, size
+
+
+def _read_small(backup_dir: BackupDir, name: str) -> bytes:
+    with backup_dir.open_file(name) as reader:
+        return reader.read_at(0, _MAX_TEXT)
+
+
+def _read_checkpoint(backup_dir: BackupDir, name: str) -> int:
+    data = _read_small(backup_dir, name)
+    if len(data) != _CHECKPOINT_SIZE:
+        raise CorruptionError(
+            f"{backup_dir.where}: {name} has {len(data)} bytes, but a checkpoint has 8"
+        )
+    return int.from_bytes(data, "little")
+
+
+def _read_truncation(backup_dir: BackupDir) -> int:
+    try:
+        text = _read_small(backup_dir, LOG_TRUNCATION_NAME).strip()
+    except NotFoundError:
+        return 0
+    if not text.isdigit() or int(text) > MAX_TS:
+        raise CorruptionError(f"{backup_dir.where}: {LOG_TRUNCATION_NAME} is not a timestamp")
+    return int(text)

@@ -1,0 +1,139 @@
+"""What a backupmeta adds up to, found out without holding it: one may name millions of files."""
+
+from __future__ import annotations
+
+from array import array
+from itertools import pairwise
+
+from msgspec import Struct
+
+from bkctl.codec.proto import backup_pb2
+from bkctl.errors import CorruptionError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import KeyRange
+from bkctl.repository.backup_dir.table_scope import TableScope, read_table_scope
+from bkctl.repository.backupmeta.br_compat import (
+    is_by_br_of_tables,
+    is_own,
+    layout_of,
+    least_br,
+    start_of,
+)
+from bkctl.repository.backupmeta.meta import PARTIAL_RESULT
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.backupmeta.schema_message import SchemaEntry
+from bkctl.repository.catalog.file_stats import Totals, parse_origin
+
+_MAX_FAMILIES = 64
+_BUCKETS = 256
+
+
+class MetaFigures(Struct, frozen=True):
+    """A backup's figures; timestamps are TSOs, sizes bytes.
+
+    `families` are those of the raw ranges; `window` is the raw range, if it is one. `store_id` is
+    that which all files are named after, None if there is no such. `layout` is one of
+    `bkctl.repository.backupmeta.br_compat`, `least_br` the oldest version of br that reads it, if not all
+    do. One that `is_partial` lacks keys that its store had lost; one that `is_own` is bkctl's.
+    `sha256` is backupmeta's. `tables` is the scope of a backup of tables that br took. `is_log`
+    marks br's log backup, which has a start but no end.
+    """
+
+    cluster_id: int
+    start_version: int
+    end_version: int
+    is_raw_kv: bool
+    backup_size: int
+    totals: Totals
+    families: tuple[str, ...]
+    window: KeyRange | None
+    store_id: int | None
+    layout: str
+    least_br: str = ""
+    is_partial: bool = False
+    is_own: bool = False
+    api_version: int = 0
+    sha256: bytes = b""
+    tables: TableScope | None = None
+    is_log: bool = False
+
+
+def read_figures(backup_dir: BackupDir) -> MetaFigures:
+    """Read a backup's figures; raises as `BackupDir.load_meta` does."""
+    sums = _Sums()
+    head, sha256 = backup_dir.walk_meta(sums)
+    if sums.has_twins():
+        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: names a file twice")
+    by_br = is_by_br_of_tables(head.br_version, is_raw_kv=head.is_raw_kv, is_txn_kv=head.is_txn_kv)
+    is_log = by_br and bool(head.start_version) and not (head.end_version or sums.files)
+    tables = None
+    if by_br and not is_log:
+        is_empty = bool(head.br_version) and not sums.files
+        tables = read_table_scope(backup_dir, start_of(head), is_empty_of_br=is_empty)
+    return MetaFigures(
+        cluster_id=head.cluster_id,
+        start_version=start_of(head),
+        end_version=head.end_version,
+        is_raw_kv=head.is_raw_kv,
+        backup_size=head.backup_size,
+        totals=Totals(sums.files, sums.total_kvs, sums.total_bytes, sums.size),
+        families=tuple(sorted(sums.families)),
+        window=sums.window if sums.raw_ranges == 1 else None,
+        # br backs up a cluster, even if the leaders of a few tables are all on one store.
+        store_id=sums.stores.pop() if len(sums.stores) == 1 and tables is None else None,
+        layout=layout_of(head),
+        least_br=least_br(layout_of(head), has_bare_database=sums.has_bare_database),
+        is_partial=head.backup_result == PARTIAL_RESULT,
+        is_own=is_own(head.br_version),
+        api_version=head.api_version,
+        sha256=sha256,
+        tables=tables,
+        is_log=is_log,
+    )
+
+
+class _Sums:
+    """Adds a backupmeta up. Of a name only its hash is kept: eight bytes, as they are so many."""
+
+    def __init__(self) -> None:
+        self.files = self.total_kvs = self.total_bytes = self.size = self.raw_ranges = 0
+        self.has_bare_database = False
+        self.stores: set[int | None] = set()
+        self.families: set[str] = set()
+        self.window: KeyRange | None = None
+        self._hashes = [array("Q") for _ in range(_BUCKETS)]
+
+    def is_new(self, name: str) -> bool:
+        """That a name has come before is told by `has_twins`, in the end."""
+        number = hash(name) & 0xFFFFFFFFFFFFFFFF
+        self._hashes[number % _BUCKETS].append(number)
+        return True
+
+    def has_twins(self) -> bool:
+        """Whether a name came twice; among a million, two seem so by chance once in 10^7 times."""
+        return any(
+            first == second for bucket in self._hashes for first, second in pairwise(sorted(bucket))
+        )
+
+    def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
+        self.files += 1
+        self.total_kvs += file.total_kvs
+        self.total_bytes += file.total_bytes
+        self.size += file.size
+        if len(self.stores) < 2:
+            origin = parse_origin(file.name.rpartition("/")[2])
+            self.stores.add(origin.store_id if origin else None)
+
+    def add_object(self, entry: backup_pb2.File, index: int) -> None:
+        """Objects beside backupmeta count for nothing."""
+
+    def add_schema(self, entry: SchemaEntry) -> None:
+        self.has_bare_database |= not entry.has_table
+
+    def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
+        self.raw_ranges += 1
+        self.families.add(raw_range.cf)
+        if len(self.families) > _MAX_FAMILIES:
+            raise CorruptionError(f"names more than {_MAX_FAMILIES} column families")
+        if self.raw_ranges == 1:
+            self.window = KeyRange(raw_range.start_key, raw_range.end_key)

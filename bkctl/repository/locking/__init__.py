@@ -1,0 +1,1 @@
+"""Repository locks, which keep conflicting runs apart."""

@@ -1,0 +1,50 @@
+"""Whether the run that writes an unfinished backup is still there.
+
+`backup.lock` names the process that began it, for good; a run that took it up again is only known
+by the lock of its store, whose heartbeat also tells of other hosts.
+"""
+
+from __future__ import annotations
+
+import time
+
+from bkctl.repository.locking.lease import WHOLE_REPOSITORY, Timing
+from bkctl.repository.locking.lock import of_store
+from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder
+from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.stored import open_stored
+
+_MAX_LOCK_BYTES = 64 << 10
+# Hosts' clocks differ: a heartbeat that looks this old proves nothing.
+_RECENT = 3 * Timing().dead_after
+
+
+def is_running(storage: Storage, claim: bytes, cluster_id: int, store_id: int) -> bool | None:
+    """Whether a run still writes what `claim` was written for; None where nothing tells.
+
+    `store_id` is 0 for a backup of several stores. Raises StorageError where the storage fails.
+    """
+    beginner = parse_holder(claim)
+    if not beginner.boot_id:
+        return None
+    if beginner.life() is Life.ALIVE:
+        return True
+    names = (of_store(cluster_id, store_id).name, WHOLE_REPOSITORY.name)
+    found = [holder for name in names if (holder := _holder(storage, name)) is not None]
+    holders = [holder for holder in found if holder.life() is not Life.GONE]
+    since = format_time(time.time() - _RECENT)
+    if any(_process(each) == _process(beginner) and each.heartbeat_at > since for each in holders):
+        return True
+    return None if holders else False
+
+
+def _holder(storage: Storage, lock: str) -> Holder | None:
+    try:
+        with open_stored(storage, lock, _MAX_LOCK_BYTES) as stored:
+            return parse_holder(stored.whole().take(stored.size))
+    except NotFoundError:
+        return None
+
+
+def _process(holder: Holder) -> tuple[object, ...]:
+    return holder.host, holder.boot_id, holder.pid_namespace, holder.pid, holder.process_started

@@ -1,0 +1,1 @@
+"""Read keys, rows and table schemas from a backup chain."""

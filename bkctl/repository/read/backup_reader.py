@@ -1,0 +1,243 @@
+"""What backups hold of a range of keys, read out of their files key by key.
+
+A backup has one version of each key, a put or, if it is incremental, perhaps a delete, and its
+files of one family do not overlap.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
+
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE, encode_ts, split_versioned
+from bkctl.mvcc.format.raw_value import parse_raw_value
+from bkctl.mvcc.format.write import PUT, parse_write
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.sst.read.reader import SstReader
+from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+_LEAST_END, _MOST_END = 64 << 10, 4 << 20
+
+_Pairs = Iterator[tuple[bytes, bytes]]
+
+
+class Version(Struct, frozen=True):
+    """What a backup says of a raw user key; `value` None is that it is deleted.
+
+    `commit_ts` is a TSO, 0 where none is known. `expiry` is the unix second in which a raw pair's
+    time to live is over, 0 for never; `has_expired` tells that it was.
+    """
+
+    key: bytes
+    value: bytes | None
+    commit_ts: int = 0
+    has_expired: bool = False
+    expiry: int = 0
+
+
+class Versions(Protocol):
+    """The versions that one backup has."""
+
+    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+        """Yield those of raw user keys in [start, end), in key order.
+
+        An empty `end` is infinity. `ahead` is for who wants more than one. Raises CorruptionError
+        where a file is damaged, StorageError where it cannot be read.
+        """
+
+
+class _Files:
+    """The files of one family, in key order, and how their records are read."""
+
+    def __init__(
+        self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None
+    ) -> None:
+        self._backup_dir, self._cipher = backup_dir, cipher
+        self._files = sorted(files, key=_start_of)
+
+    def between(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
+        """Those that reach over keys of [start, end)."""
+        first = bisect_right(self._files, start, key=_start_of) - 1
+        for file in self._files[max(0, first) :]:
+            if end and file.start_key >= end:
+                return
+            behind = file.keys.end_key
+            if not behind or start < behind:
+                yield file
+
+    def entries(
+        self, file: BackupFile, start: bytes, opened: contextlib.ExitStack, *, ahead: bool
+    ) -> _Pairs:
+        """(data key, value) from the data key `start` on; the file is open as long as `opened`."""
+        # Its index, which takes about a 400th of a file, and what it says of itself.
+        end = min(max(_LEAST_END, file.size // 256), _MOST_END)
+        stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
+        reader = plain_reader(stored, file, self._cipher)
+        return SstReader(reader, file.name).entries(start, ahead=ahead)
+
+
+class BackupSnapshot:
+    """The pairs of a transactional backup, whose description need not be there yet."""
+
+    def __init__(
+        self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
+    ) -> None:
+        """`files` are all of the backup's; `cipher` is for those that are encrypted."""
+        files = list(files)
+        writes = (file for file in files if file.cf == "write")
+        self._writes = _Files(backup_dir, writes, cipher)
+        self._defaults = {file.start_key: file for file in files if file.cf == "default"}
+
+    def pairs(self, start: bytes, end: bytes) -> _Pairs:
+        """Yield (key, value) of raw user keys in [start, end), in key order.
+
+        Raises as `versions` does.
+        """
+        for version in self.versions(start, end):
+            if version.value is not None:
+                yield version.key, version.value
+
+    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+        for file in self._writes.between(start, end):
+            yield from self._versions_of(file, start, end, ahead=ahead)
+
+    def _versions_of(
+        self, file: BackupFile, start: bytes, end: bytes, *, ahead: bool
+    ) -> Iterator[Version]:
+        first = DATA_PREFIX + encode(start)
+        with contextlib.ExitStack() as opened:
+            long_values: _Pairs | None = None
+            for data_key, stored in self._writes.entries(file, first, opened, ahead=ahead):
+                raw_key, commit_ts = split_versioned(data_key)
+                if end and raw_key >= end:
+                    return
+                record = parse_write(stored)
+                if record.write_type != PUT:
+                    yield Version(raw_key, None, commit_ts)
+                    continue
+                if record.short_value is not None:
+                    yield Version(raw_key, record.short_value, commit_ts)
+                    continue
+                wanted = data_key[:-TS_SIZE] + encode_ts(record.start_ts)
+                if long_values is None:
+                    default = self._defaults.get(file.start_key)
+                    if default is None:
+                        raise CorruptionError(f"{file.name}: has no file of long values beside it")
+                    long_values = self._writes.entries(default, wanted, opened, ahead=ahead)
+                yield Version(raw_key, _find(long_values, wanted, file.name), commit_ts)
+
+
+class RawSnapshot:
+    """The pairs of a raw backup, as of `end_ts` (a TSO): what had expired by then says so."""
+
+    def __init__(
+        self,
+        backup_dir: BackupDir,
+        files: Iterable[BackupFile],
+        cipher: Cipher | None,
+        api_version: int,
+        end_ts: int,
+    ) -> None:
+        """`files` are all of the backup's, of one column family."""
+        self._files = _Files(backup_dir, files, cipher)
+        self._api_version = api_version
+        self._expired_by = expired_by(end_ts, api_version)
+        self._is_plain = has_plain_keys(True, api_version)
+
+    def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
+        first = DATA_PREFIX + (start if self._is_plain else encode(start))
+        for file in self._files.between(start, end):
+            with contextlib.ExitStack() as opened:
+                for data_key, stored in self._files.entries(file, first, opened, ahead=ahead):
+                    raw_key, ts = data_key[1:], 0
+                    if not self._is_plain:
+                        raw_key, ts = split_versioned(data_key)
+                    if end and raw_key >= end:
+                        return
+                    yield self._version(file, raw_key, ts, stored)
+
+    def _version(self, file: BackupFile, raw_key: bytes, ts: int, stored: bytes) -> Version:
+        try:
+            found = parse_raw_value(stored, self._api_version)
+        except CorruptionError as e:
+            raise CorruptionError(f"{file.name}: key {raw_key.hex().upper()}: {e}") from None
+        if found.is_deleted:
+            return Version(raw_key, None, ts)
+        if found.has_expired(self._expired_by):
+            return Version(raw_key, None, ts, has_expired=True)
+        return Version(raw_key, found.value, ts, expiry=found.expiry)
+
+
+def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
+    """The pairs at the end of a chain; `layers` as for `versions_of_chain`."""
+    for _, version in versions_of_chain(layers, start, end):
+        if version.value is not None:
+            yield version.key, version.value
+
+
+def versions_of_chain(
+    layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes
+) -> Iterator[tuple[int, Version]]:
+    """What counts of each key at the end of a chain, and the number of the backup that says so.
+
+    `layers` are the backups, oldest first, the number of which is 0. Of each, only the keys given
+    count.
+    """
+    keys = KeyRange(start, end)
+    numbered = [
+        _numbered(each, usable.within(keys), -number)
+        for number, (each, usable) in enumerate(layers)
+    ]
+    last: bytes | None = None
+    for key, number, version in heapq.merge(*numbered, key=lambda found: found[:2]):
+        if key != last:
+            yield -number, version
+        last = key
+
+
+def _numbered(
+    backup: Versions, usable: KeySet, number: int
+) -> Iterator[tuple[bytes, int, Version]]:
+    """Those of keys that count; files of others are not opened, as nothing needs them."""
+    for keys in usable.ranges:
+        for version in backup.versions(keys.start_key, keys.end_key):
+            yield version.key, number, version
+
+
+def version_in_chain(
+    layers: Sequence[tuple[Versions, KeySet]], raw_key: bytes
+) -> tuple[int, Version] | None:
+    """One key's newest version, for which no more is read than needed; None if none has it."""
+    keys = KeyRange(raw_key, raw_key + b"\0")
+    for number in range(len(layers) - 1, -1, -1):
+        each, usable = layers[number]
+        if usable.has(keys):
+            for version in each.versions(keys.start_key, keys.end_key, ahead=False):
+                return number, version
+    return None
+
+
+def _start_of(file: BackupFile) -> bytes:
+    return file.start_key
+
+
+def _find(entries: _Pairs, wanted: bytes, name: str) -> bytes:
+    for key, value in entries:
+        if key >= wanted:
+            if key == wanted:
+                return value
+            break
+    raise CorruptionError(f"{name}: the value of {wanted.hex().upper()} is missing beside it")

@@ -1,0 +1,202 @@
+"""Reads the records of a chain as a store's would be read: as columns, key by key once.
+
+    layers     full   |----------------|        files of each backup, of the keys that count
+               incr 1     |--|      |--|        (`bkctl.repository.catalog.chain_coverage`)
+    pieces     |------|---|--|------|--|        between which other layers count
+
+Only files of one family are read: those of `write` tell each version from any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.strings import ByteStrings
+from bkctl.errors import CorruptionError
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.chain_coverage import ChainLink, chain_coverage, link_of
+from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.storage.base import read_many
+from bkctl.store.datadir.snapshot_files import ViewFiles
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
+from bkctl.store.scan.table_cache import SortedRun, Tables
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.storage.base import RandomReader, Storage
+
+
+class _RecordLayer(Struct, frozen=True):
+    """One backup of the chain, and the raw user keys of which its files count."""
+
+    backup_dir: BackupDir
+    files: dict[str, BackupFile]
+    usable: KeySet
+
+
+class ChainRecords:
+    """The records of one family of a chain, whose backups come oldest first; close it."""
+
+    def __init__(
+        self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
+    ) -> None:
+        """Read what the backups consist of; raises as `BackupDir.load_meta` does."""
+
+        def describe(name: str) -> tuple[BackupDir, BackupMeta, ChainLink]:
+            backup_dir = open_backup(storage, name)
+            meta, report = backup_dir.read_meta(), backup_dir.read_report()
+            return backup_dir, meta, link_of(backup_dir, meta, report, None)
+
+        described = read_many(describe, names)
+        usable = chain_coverage([link for _, _, link in described]).usable
+        self._layers = [
+            _RecordLayer(
+                backup_dir, {f.name: f for f in meta.files if family_of_file(f) == family}, keys
+            )
+            for (backup_dir, meta, _), keys in zip(described, usable, strict=True)
+        ]
+        self._tables = _ChainTables(self._layers, family, cipher)
+
+    def close(self) -> None:
+        """Close all files."""
+        self._tables.close()
+
+    def scan(self, lower: bytes, upper: bytes) -> ChainScan:
+        """Read `[lower, upper)` (data keys) in key order."""
+        return ChainScan(self._tables, list(self._pieces(lower, upper)))
+
+    def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
+        """The range, cut where other layers count, and the numbers of those that do."""
+        start = decode_data_key(lower) if lower > DATA_PREFIX else b""
+        keys = KeyRange(start, b"" if upper >= DATA_END else decode_data_key(upper))
+        within = [layer.usable.within(keys) for layer in self._layers]
+        cuts = {each.start_key for own in within for each in own.ranges}
+        cuts |= {each.end_key for own in within for each in own.ranges}
+        # An empty end is infinity, and none of the bounds between.
+        bounds = [start, *sorted(cuts - {start, b"", keys.end_key}), keys.end_key]
+        for first, behind in pairwise(bounds):
+            piece = KeyRange(first, behind)
+            levels = frozenset(n for n, own in enumerate(within) if own.has(piece))
+            if levels:
+                yield (*_data_bounds(piece), levels)
+
+
+class ChainScan:
+    """Reads pieces one after the other."""
+
+    def __init__(
+        self, tables: _ChainTables, pieces: Sequence[tuple[bytes, bytes, frozenset[int]]]
+    ) -> None:
+        self._tables, self._pieces = tables, list(reversed(pieces))
+        self._scan: MergedScan | None = None
+
+    def take(self) -> tuple[ByteStrings, ByteStrings] | None:
+        """The next keys and records; None at the end. Raises CorruptionError, StorageError."""
+        while True:
+            if self._scan is None:
+                if not self._pieces:
+                    return None
+                lower, upper, self._tables.levels = self._pieces.pop()
+                self._scan = MergedScan(self._tables, self._tables.family, lower, upper, SCAN_CHUNK)
+            if (read := self._scan.take()) is not None:
+                return read[0], read[1].strings
+            self._scan = None
+
+
+class _File(LiveFile, frozen=True):
+    """A file of a backup, as one of a store; messages have its own name."""
+
+    stored_as: str = ""
+
+    @property
+    def name(self) -> str:
+        """The backup and the file in it."""
+        return self.stored_as
+
+
+def _shown(layer: _RecordLayer, file: BackupFile) -> str:
+    return f"{layer.backup_dir.name}/{file.name}"
+
+
+class _ChainTables(Tables):
+    """The files of all layers; `levels` are the numbers of those to be read."""
+
+    def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:
+        super().__init__(Path(), _StoredFiles(layers, cipher))
+        self.family, self.levels = family, frozenset[int]()
+        files: list[LiveFile] = []
+        for level, layer in enumerate(layers):
+            for file in layer.files.values():
+                lower, upper = _data_bounds(file.keys)
+                # The newest layer has the greatest sequence number.
+                files.append(
+                    _File(
+                        number=len(files),
+                        family=family,
+                        level=level + 1,
+                        size=file.size,
+                        smallest_key=lower,
+                        largest_key=upper,
+                        largest_sequence=level + 1,
+                        stored_as=_shown(layer, file),
+                    )
+                )
+        self._files = {family: files}
+
+    def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
+        runs = super().runs(family, lower, upper)
+        return [run for run in runs if run.files[0].level - 1 in self.levels]
+
+
+class _StoredFiles(ViewFiles):
+    """Opens files of backups, by the names that `_ChainTables` gives them."""
+
+    def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
+        self._cipher = cipher
+        self._by_name = {
+            _shown(layer, file): (layer.backup_dir, file)
+            for layer in layers
+            for file in layer.files.values()
+        }
+
+    def open(self, name: str) -> FileReader:
+        backup_dir, file = self._by_name[name]
+        return _StoredFile(backup_dir.open_file(file.name), file, self._cipher)
+
+
+class _StoredFile(FileReader):
+    """One of them, decrypted."""
+
+    def __init__(self, stored: RandomReader, file: BackupFile, cipher: Cipher | None) -> None:
+        self._stored, self._reader = stored, plain_reader(stored, file, cipher)
+        if stored.size != file.size:
+            stored.close()
+            raise CorruptionError(f"{file.name}: has {stored.size} bytes, not {file.size}")
+
+    @property
+    def size(self) -> int:
+        return self._reader.size
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        return self._reader.read_at(offset, length)
+
+    def close(self) -> None:
+        self._stored.close()
+
+
+def _data_bounds(keys: KeyRange) -> tuple[bytes, bytes]:
+    end = DATA_PREFIX + encode(keys.end_key) if keys.end_key else DATA_END
+    return DATA_PREFIX + encode(keys.start_key), end

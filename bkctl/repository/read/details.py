@@ -1,0 +1,126 @@
+"""One backup in full: its figures by column family and region, and how its files are written."""
+
+from __future__ import annotations
+
+import contextlib
+
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError, UsageError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.file_stats import (
+    FamilyTotals,
+    RegionTotals,
+    total_by_family,
+    total_by_region,
+)
+from bkctl.repository.catalog.listing import open_backup, read_catalog
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.read.table_key_ranges import tables_named_in
+from bkctl.sst.read.reader import SstReader
+from bkctl.storage.base import NotFoundError, Storage
+from bkctl.tidb.schema.table_names import TableNames
+
+_LARGEST = 10
+_MAX_SCHEMA_BYTES = 64 << 20
+
+
+class TableFormat(Struct, frozen=True):
+    """How one of the SST files is written, as its own footer and properties say."""
+
+    file: str
+    codec: str
+    format_version: int
+    checksum: str
+
+
+class BackupDetails(Struct, frozen=True):
+    """A backup; `meta` is None for one that is unfinished or damaged.
+
+    `chain` is what to restore for it, in order; it is empty if something is missing.
+    `tables` are those of TiDB that it tells br of, None where it tells of none.
+    `table_format` is None, and `format_remark` says why, where no file could be looked at.
+    """
+
+    summary: BackupSummary
+    chain: tuple[BackupSummary, ...]
+    meta: BackupMeta | None
+    report: Report | None
+    families: tuple[FamilyTotals, ...]
+    regions: tuple[RegionTotals, ...]
+    largest: tuple[BackupFile, ...]
+    table_format: TableFormat | None
+    format_remark: str
+    tables: TableNames | None = None
+    warnings: tuple[str, ...] = ()
+
+
+def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> BackupDetails:
+    """Look at a backup, or at the newest for `latest`; of its SST files only a tail is read.
+
+    With `store_id`, at the newest of that store. Raises UsageError where there is no such backup,
+    StorageError where the storage fails.
+    """
+    catalog = read_catalog(storage)
+    summary = catalog.chains.look_up(name, store_id=store_id)
+    backup_dir = open_backup(storage, summary.name)
+    chain: tuple[BackupSummary, ...] = ()
+    if summary.state is not BackupState.UNFINISHED and not catalog.chains.is_orphan(summary):
+        chain = tuple(catalog.chains.chain_of(summary))
+    try:
+        report = backup_dir.read_report()
+    except CorruptionError:
+        report = None  # told by the summary's remark
+    meta: BackupMeta | None = None
+    if summary.is_complete:
+        try:
+            meta = backup_dir.read_meta()
+        except UsageError as e:
+            raise UsageError(f"{e} (it has changed just now)") from None
+    files = meta.files if meta else ()
+    table_format, remark = _table_format(backup_dir, files)
+    return BackupDetails(
+        summary=summary,
+        chain=chain,
+        meta=meta,
+        report=report,
+        families=tuple(total_by_family(files)),
+        regions=tuple(total_by_region(files)),
+        largest=tuple(sorted(files, key=lambda file: (-file.size, file.name))[:_LARGEST]),
+        table_format=table_format,
+        format_remark=remark,
+        tables=named_tables(backup_dir, meta),
+        warnings=catalog.choice_warnings(summary, name, store_id=store_id),
+    )
+
+
+def named_tables(backup_dir: BackupDir, meta: BackupMeta | None) -> TableNames | None:
+    """The tables that a backup tells br of; None where it tells of none, or they are damaged."""
+    if meta is None or meta.tables is None:
+        return None
+    with contextlib.suppress(CorruptionError, NotFoundError):  # verify tells what is wrong
+        return TableNames.of(tables_named_in(backup_dir, _MAX_SCHEMA_BYTES))
+    return None
+
+
+def _table_format(
+    backup_dir: BackupDir, files: tuple[BackupFile, ...]
+) -> tuple[TableFormat | None, str]:
+    """How the first file is written, read from its tail; or why that cannot be told."""
+    if not files:
+        return None, "no files"
+    name = files[0].name
+    if files[0].cipher_iv:
+        return None, "encrypted"
+    try:
+        with backup_dir.open_file(name) as reader:
+            sst = SstReader(reader, name)
+            footer, codec = sst.footer, sst.properties.compression_name
+            checksum = footer.checksum_type.name.lower()
+            return TableFormat(name, codec, footer.format_version, checksum), ""
+    except NotFoundError:
+        return None, f"{name} is missing"
+    except CorruptionError as e:
+        return None, str(e)

@@ -1,0 +1,95 @@
+"""TiDB's tables at the end of a chain, found by the ids in their keys, or by their names.
+
+    described    what the newest backup tells br of: it is in memory, or beside backupmeta
+    keys         the schemas among the keys of the chain; archives of br have none
+
+They are read one after the other, as far as it takes to find a table. Of very many schemas not all
+are looked through for an id; a name tells the database, and so where to look.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from bkctl.repository.read.table_key_ranges import tables_in, tables_named_in
+from bkctl.tidb.schema.named_keys import NamedKeys, may_be_in
+from bkctl.tidb.schema.table_names import TableNames
+
+if TYPE_CHECKING:
+    from bkctl.repository.backup_dir.directory import BackupDir
+    from bkctl.repository.backupmeta.table_meta import TableNotes
+    from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+
+_MAX_BYTES = 32 << 20
+# To look into one takes milliseconds on a disk, and some requests to a cloud.
+_MAX_DATABASES = 16
+
+
+class ChainTables:
+    """Finds tables; `names` are those of all that were found. Raises as reading the chain does."""
+
+    def __init__(
+        self, newest: BackupDir, notes: TableNotes | None, open_schemas: Callable[[], SchemaReader]
+    ) -> None:
+        """`notes` are what the newest backup says of tables."""
+        self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
+        self._by_id: dict[int, TableInfo | None] = {}
+        self._unread = self._read()
+        self.is_cut = False
+        self.names = TableNames()
+
+    def of(self, table_id: int) -> TableInfo | None:
+        """The table that has keys with this id, or a partition with such; None without one.
+
+        If it is not found in time, `is_cut` is set.
+        """
+        while table_id not in self._by_id:
+            table = next(self._unread, None)
+            if table is None:
+                self._by_id[table_id] = None
+                table = self._look_up(table_id) if self.is_cut else None
+            if table is not None:
+                self._keep(table)
+        return self._by_id[table_id]
+
+    def named(self, texts: Sequence[str]) -> NamedKeys:
+        """Reads these keys, which begin with names of tables; UsageError if none has any."""
+        if self._notes is None or self._schemas.databases:
+            names = NamedKeys.read(self._schemas, texts)
+        else:
+            found = tables_named_in(self._newest)
+            names = NamedKeys(each for each in found if may_be_in(each.database.name, texts))
+        for table in names.tables:
+            self._keep(table)
+        return names
+
+    def _keep(self, table: TableInfo) -> None:
+        if self._by_id.get(table.id) is None:
+            self._by_id.update(dict.fromkeys(table.physical_ids, table))
+            self.names.add(table)
+
+    @cached_property
+    def _schemas(self) -> SchemaReader:
+        return self._open_schemas()
+
+    def _read(self) -> Iterator[TableInfo]:
+        if self._notes is not None:
+            yield from tables_in(self._notes.schemas, self._newest.where)
+        size = 0
+        for table in self._schemas.all_tables(keep_unreadable=True):
+            size += len(table.stored)
+            if size > _MAX_BYTES:
+                self.is_cut = True
+                return
+            yield table
+        if not self._schemas.databases and self._notes is not None and self._notes.schema_objects:
+            yield from tables_named_in(self._newest, _MAX_BYTES)
+
+    def _look_up(self, table_id: int) -> TableInfo | None:
+        for database in self._schemas.databases[:_MAX_DATABASES]:
+            table = self._schemas.table(database, table_id)
+            if table is not None:
+                return table
+        return None

@@ -1,0 +1,1 @@
+"""Decide which backups to keep, and remove the others."""
