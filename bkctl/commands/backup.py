@@ -63,7 +63,7 @@ def backup(*, asked: BackupOptions) -> None:
         watched(watchers, partial(_unbegun_report, asked, time.time())) as watch,
         naming_region_map(asked.regions_from),
     ):
-        from bkctl.backup.salvage import check_salvage
+        from bkctl.backup.plan.damaged_store import check_salvage
         from bkctl.commands.backup_run import Reporting, run_backup, run_part
         from bkctl.storage.url import load_backend
 

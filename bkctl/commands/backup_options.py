@@ -35,7 +35,7 @@ from bkctl.commands.window_options import Window, check_clock
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.request import BackupRequest
+    from bkctl.backup.model.request import BackupRequest
     from bkctl.store.open_store import SourceOptions
 
 
@@ -214,10 +214,10 @@ class BackupOptions(OptionGroup, frozen=True):
 
     def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
         """What is asked for, of stores that `dask` has if there is one; raises UsageError."""
-        from bkctl.backup.request import BackupRequest
-        from bkctl.backup.resolve_locks import LivingCluster
-        from bkctl.backup.scope import Scope
-        from bkctl.backup.wait import Timeout
+        from bkctl.backup.dispatch.lock_retry import Timeout
+        from bkctl.backup.dispatch.resolve_locks import LivingCluster
+        from bkctl.backup.model.request import BackupRequest
+        from bkctl.backup.model.scope import Scope
 
         window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()
         waits = _seconds("--wait-locks", self.locks.wait_locks)

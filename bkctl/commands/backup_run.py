@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import typer
 from msgspec import Struct
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.executor import Executor
-from bkctl.backup.outcome import failed_report
-from bkctl.backup.request import BackupRequest
-from bkctl.backup.wait import Timeout
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.lock_retry import Timeout
+from bkctl.backup.finalize.report import failed_report
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.tso import format_ts
 from bkctl.commands.amounts import duration
 from bkctl.commands.backup_log import know_tables_of, log_ending, log_resumable
@@ -64,7 +64,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
     """Take a store's part and say what came of it, and what is left to others."""
-    from bkctl.backup.fleet.part import take_part
+    from bkctl.backup.parts.part import take_part
 
     if request.read_window is not None:
         raise UsageError("--part knows no names of tables; write keys as t100_r500")

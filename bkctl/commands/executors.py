@@ -14,9 +14,9 @@ from bkctl.commands.options import option, required
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.distributed.cluster_file import ClusterStore
-    from bkctl.backup.executor import Executor
-    from bkctl.backup.request import BackupRequest
+    from bkctl.backup.dask.cluster_file import ClusterStore
+    from bkctl.backup.dispatch.executor import Executor
+    from bkctl.backup.model.request import BackupRequest
 
 _DASK = re.compile(r"dask(?P<tls>\+tls)?://(?P<place>[^/?#@\s]+:\d{1,5})/?")
 _SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"})
@@ -64,7 +64,7 @@ class Executors(OptionGroup, frozen=True):
                 raise UsageError(
                     f"{option_name} cannot go with --executor dask://; {_INSTEAD[name]}"
                 )
-        from bkctl.backup.distributed.cluster_file import read_cluster
+        from bkctl.backup.dask.cluster_file import read_cluster
 
         stores = read_cluster(required("--cluster", self.cluster))
         scheme = "tls" if match["tls"] else "tcp"
@@ -102,12 +102,12 @@ def executor_for(
 ) -> AbstractContextManager[Executor]:
     """The executor; UsageError where it cannot be had, or must not be told a secret."""
     if choice is None:
-        from bkctl.backup.workers import backup_workers
+        from bkctl.backup.dispatch.local_executor import backup_workers
 
         return backup_workers(jobs)
     if not choice.is_encrypted:
         _refuse_secrets(request)
-    from bkctl.backup.distributed.dask import dask_executor
+    from bkctl.backup.dask.executor import dask_executor
 
     return dask_executor(choice.address, choice.stores)
 

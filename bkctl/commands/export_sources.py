@@ -15,8 +15,8 @@ from bkctl.commands.window_options import check_clock
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.request import BackupRequest, RegionMapLoader
-    from bkctl.backup.workers import LocalExecutor
+    from bkctl.backup.dispatch.local_executor import LocalExecutor
+    from bkctl.backup.model.request import BackupRequest, RegionMapLoader
     from bkctl.cluster.regions import RecordSource
     from bkctl.commands.encryption_options import Encryption
     from bkctl.commands.raw_options import RawOfVersion
@@ -73,8 +73,8 @@ def stores_to_read(
     destination: Destination,
 ) -> BackupRequest:
     """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
-    from bkctl.backup.request import BackupRequest
-    from bkctl.backup.scope import Scope
+    from bkctl.backup.model.request import BackupRequest
+    from bkctl.backup.model.scope import Scope
     from bkctl.restore.export.place import folder_of
     from bkctl.restore.export.request import PIECE_SIZE
     from bkctl.store.datadir.layout import is_in_use

@@ -10,8 +10,8 @@ from bkctl.commands.options import notify, option, parse_ts
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.gc_hold import GcHold
-    from bkctl.backup.resolve_locks import LivingCluster
+    from bkctl.backup.dispatch.resolve_locks import LivingCluster
+    from bkctl.backup.incremental.service_safe_point import GcHold
 
 
 class GarbageCollection(OptionGroup, frozen=True):
@@ -58,6 +58,6 @@ class GarbageCollection(OptionGroup, frozen=True):
         seconds = duration("--gc-ttl", self.gc_ttl)
         if self.gc_safe_point is not None or cluster is None or not seconds:
             return None
-        from bkctl.backup.gc_hold import GcHold
+        from bkctl.backup.incremental.service_safe_point import GcHold
 
         return GcHold(cluster, seconds, notify)

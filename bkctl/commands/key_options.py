@@ -13,7 +13,7 @@ from bkctl.errors import UsageError
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_window
 
 if TYPE_CHECKING:
-    from bkctl.backup.request import WindowReader
+    from bkctl.backup.model.request import WindowReader
     from bkctl.security import Tls
     from bkctl.tidb.schema.meta_reader import SchemaReader
     from bkctl.tidb.schema.named_keys import NamedKeys

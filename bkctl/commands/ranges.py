@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import Struct, structs
 
-from bkctl.backup.opening import Opened
-from bkctl.backup.scope import Scope
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.plan.open_stores import Opened
 from bkctl.codec.tso import format_ts
 from bkctl.commands.cluster_options import TlsOptions
 from bkctl.commands.key_options import KeysOfKeyspace
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl import security
-    from bkctl.backup.planning import Regions
-    from bkctl.backup.request import WindowReader
+    from bkctl.backup.model.request import WindowReader
+    from bkctl.backup.plan.build_plan import Regions
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.cluster.stores import Stores
     from bkctl.regions.check import Mismatch
@@ -132,7 +132,7 @@ def ranges(
         if opened is not None and not raw.raw and (choose or not (output.json or csv)):
             shown = _with_tables(shown, opened.stores, window.end, choose, opening[0].work_dir)
         if opened is not None and window.start and not raw.raw and not read_all:
-            from bkctl.backup.planning import plan_changes
+            from bkctl.backup.plan.build_plan import plan_changes
 
             plan = plan_changes(shown.plan, opened.stores, window.start, window.end)
             shown = structs.replace(shown, plan=plan)
@@ -186,8 +186,8 @@ def _make_plan(
     store_id, keys, plain = asked_id, (scope.start_key, scope.end_key), scope.has_plain_keys
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
-    from bkctl.backup.planning import Regions, plan_regions
-    from bkctl.backup.replan import Wanted, plan_and_check
+    from bkctl.backup.plan.build_plan import Regions, plan_regions
+    from bkctl.backup.plan.replan import Wanted, plan_and_check
 
     if opened is None:
         region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
@@ -229,13 +229,13 @@ def _with_tables(
     shown: _Shown, stores: Stores, end_ts: int, choose: Choose | None, work_dir: Path | None
 ) -> _Shown:
     """Have keys shown by the names of tables; the plan is only of those that are chosen."""
-    from bkctl.backup.planning import may_have_schemas_in
+    from bkctl.backup.plan.build_plan import may_have_schemas_in
 
     if choose is None and not may_have_schemas_in(stores):
         return shown
-    from bkctl.backup.cover import limited_to
-    from bkctl.backup.peek import peek_schemas
-    from bkctl.backup.workers import backup_workers
+    from bkctl.backup.dispatch.local_executor import backup_workers
+    from bkctl.backup.model.key_coverage import limited_to
+    from bkctl.backup.plan.schema_lookup import peek_schemas
     from bkctl.tidb.schema.table_names import TableNames
 
     try:

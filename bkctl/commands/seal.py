@@ -21,7 +21,7 @@ from bkctl.ui import log
 from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.backup.fleet.seal import SealOutcome
+    from bkctl.backup.parts.seal import SealOutcome
     from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
@@ -63,7 +63,7 @@ def seal(
     """Seal a backup and say what came of it."""
     watchers = Watchers("backup", hooks)
     with watched(watchers, partial(_failed, name, time.time())) as watch:
-        from bkctl.backup.fleet.seal import seal as seal_parts
+        from bkctl.backup.parts.seal import seal as seal_parts
 
         with repository.open() as storage:
             outcome = seal_parts(

@@ -30,7 +30,7 @@ from bkctl.ui.redaction import key_in_hex
 
 if TYPE_CHECKING:
     from bkctl import security
-    from bkctl.backup.request import RegionMapLoader
+    from bkctl.backup.model.request import RegionMapLoader
     from bkctl.maintain.verify.comparing import Against
     from bkctl.maintain.verify.subset import Subset
     from bkctl.maintain.verify.tally import Since

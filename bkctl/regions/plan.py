@@ -31,9 +31,9 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
     backup reads it in full: what it builds on does not have it. One that `is_compared` is held
     against what that has, as timestamps do not tell what changed (`bkctl.mvcc.scan.changed_scan`).
     `view` is the number of the store that it is read from, where there are several. `as_of` tells
-    what state of it is read where that matters (`bkctl.backup.completeness`,
-    `bkctl.backup.fleet.state`). `content` is the hash of the raw pairs that a chain has of it
-    (`bkctl.backup.contents`); empty if that is not known.
+    what state of it is read where that matters (`bkctl.backup.finalize.recovery_point`,
+    `bkctl.backup.parts.state`). `content` is the hash of the raw pairs that a chain has of it
+    (`bkctl.backup.incremental.content_digests`); empty if that is not known.
     """
 
     region: Region

@@ -21,8 +21,8 @@ from itertools import islice
 
 from msgspec import Struct
 
-from bkctl.backup.gc_hold import GcHold
-from bkctl.backup.resolve_locks import LivingCluster
+from bkctl.backup.dispatch.resolve_locks import LivingCluster
+from bkctl.backup.incremental.service_safe_point import GcHold
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.progress import Advance, Passage
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned

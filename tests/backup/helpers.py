@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.request import BackupRequest, RegionMapLoader
-from bkctl.backup.scope import Scope
-from bkctl.backup.workers import backup_workers
+from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.model.request import BackupRequest, RegionMapLoader
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.pipeline import take_backup
 from bkctl.process.events import DoneRange, JobRange, OperationCounts
 from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap, whole_key_space

@@ -8,8 +8,8 @@ from typing import Any
 
 from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
 
-from bkctl.backup.follow import Base
-from bkctl.backup.proof import Proof
+from bkctl.backup.incremental.base_selection import Base
+from bkctl.backup.incremental.timestamp_eligibility import Proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rocksdict import IngestExternalFileOptions, Options, Rdict
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import decode
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.report import Report

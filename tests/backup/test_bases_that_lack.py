@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import backup as taking
+from bkctl.backup import pipeline as taking
 from bkctl.codec.cipher import Cipher
 from examples.tikv_store import TikvStore
 from tests.backup.nights import at, by_timestamps, chain_shows, store_shows

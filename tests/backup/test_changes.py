@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bkctl.backup import changes
-from bkctl.backup.changes import Changes, find_changes
+from bkctl.backup.dispatch import unchanged_files as changes
+from bkctl.backup.dispatch.unchanged_files import Changes, find_changes
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts, versioned_key
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import make_plan

@@ -8,7 +8,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.backup import contents, cover
+from bkctl.backup.incremental import content_digests as contents
+from bkctl.backup.model import key_coverage as cover
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.regions.region import Region, RegionEpoch

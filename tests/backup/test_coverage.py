@@ -16,7 +16,7 @@ import pytest
 from msgspec import structs
 from rocksdict import AccessType, Options, Rdict
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.saver import Saver
-from bkctl.backup.task import BackupTask
+from bkctl.backup.pipeline import take_backup
+from bkctl.backup.worker.messages import BackupTask
+from bkctl.backup.worker.uploader import Saver
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
 from bkctl.maintain.merge.merge import MergeRequest, merge

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import KEY_SIZES, Cipher
 from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge

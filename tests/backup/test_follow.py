@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.tso import compose, parse_timestamp
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import gc_hold
-from bkctl.backup.gc_hold import HELD_SECONDS, GcHold
-from bkctl.backup.resolve_locks import LivingCluster
+from bkctl.backup.dispatch.resolve_locks import LivingCluster
+from bkctl.backup.incremental import service_safe_point as gc_hold
+from bkctl.backup.incremental.service_safe_point import HELD_SECONDS, GcHold
 from bkctl.errors import ClusterError, UsageError
 from tests.commands.console import bkctl
 from tests.conftest import SampleStore

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from bkctl.backup.balance import Sizes
-from bkctl.backup.joining import MAX_JOINED_SIZE, as_one, join, members_of
-from bkctl.backup.spans import count_whole, covers, left_of, span_of
+from bkctl.backup.dispatch.coalesce_ranges import MAX_JOINED_SIZE, as_one, join, members_of
+from bkctl.backup.dispatch.split_ranges import Sizes
+from bkctl.backup.model.range_progress import count_whole, covers, left_of, span_of
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.store.format.manifest import LiveFile

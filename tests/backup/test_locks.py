@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import replan, stored_safe_point
-from bkctl.backup.backup import take_backup
-from bkctl.backup.wait import Timeout
+from bkctl.backup.dispatch.lock_retry import Timeout
+from bkctl.backup.pipeline import take_backup
+from bkctl.backup.plan import replan
+from bkctl.backup.plan import tidb_safe_point as stored_safe_point
 from bkctl.commands.region_options import load_region_map
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, Skipped

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import proof
+from bkctl.backup.incremental import timestamp_eligibility as proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import encode_ts

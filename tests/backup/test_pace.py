@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.backup.pace import PaceNotes
+from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.process.events import DoneRange, PhaseSeconds
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import backup as taking
+from bkctl.backup import pipeline as taking
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.regions import region as regions

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from rocksdict import AccessType, Options, Rdict
 
-from bkctl.backup.request import RegionMapLoader
+from bkctl.backup.model.request import RegionMapLoader
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError

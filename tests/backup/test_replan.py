@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.cover import cover_of
-from bkctl.backup.planning import CheckedPlan
-from bkctl.backup.replan import Wanted, plan_and_check
+from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.plan.build_plan import CheckedPlan
+from bkctl.backup.plan.replan import Wanted, plan_and_check
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap

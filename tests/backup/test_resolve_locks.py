@@ -7,10 +7,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.backup.failure import RangeFailure
-from bkctl.backup.resolve_locks import AskCluster, LivingCluster, resolve_locks
-from bkctl.backup.run import RunResult
-from bkctl.backup.wait import LOCKED, Timeout
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.resolve_locks import AskCluster, LivingCluster, resolve_locks
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from tests.backup.test_locks import Time

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import encode
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet

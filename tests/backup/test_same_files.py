@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import ranges
+from bkctl.backup.worker import txn_range as ranges
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.region_map import RegionMap
 from tests.backup.nights import Nights, at

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX

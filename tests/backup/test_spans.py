@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from bkctl.backup.balance import balance
-from bkctl.backup.spans import count_whole, finished_span, left_of, span_of, whole_of
+from bkctl.backup.dispatch.split_ranges import balance
+from bkctl.backup.model.range_progress import count_whole, finished_span, left_of, span_of, whole_of
 from bkctl.codec import memcomparable
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verify import Verifier

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.stored_safe_point import parse_time, stored_safe_point
+from bkctl.backup.plan.tidb_safe_point import parse_time, stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import parse_timestamp
 from bkctl.store.open_store import Source, SourceOptions

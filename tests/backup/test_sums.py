@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.backup.contents import cut_by_sums
+from bkctl.backup.incremental.content_digests import cut_by_sums
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.key_digest import KeySum

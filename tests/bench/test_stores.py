@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.changes import find_changes
+from bkctl.backup.dispatch.unchanged_files import find_changes
 from bkctl.commands.benchmark import stores
 from bkctl.commands.benchmark.stores import (
     END_TS,

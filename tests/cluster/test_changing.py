@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup import replan
-from bkctl.backup.execute import pieces_of
+from bkctl.backup.phases import pieces_of
+from bkctl.backup.plan import replan
 from bkctl.regions import pd
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch

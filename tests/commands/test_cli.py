@@ -25,7 +25,7 @@ from bkctl.errors import (
 from tests.commands.console import bkctl, process
 from tests.conftest import SampleStore
 
-HEAVY = ("rocksdict", "numpy", "google", "rich", "bkctl.store.db.database", "bkctl.backup.backup")
+HEAVY = ("rocksdict", "numpy", "google", "rich", "bkctl.store.db.database", "bkctl.backup.pipeline")
 # What stands between a user and the first work, each a twentieth of a second and more.
 CLIENTS = (
     *("pydantic", "rich", "requests", "google.cloud", "botocore", "grpc", "cryptography", "ssl"),

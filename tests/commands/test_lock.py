@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.request import BackupRequest
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.pipeline import take_backup
 from bkctl.errors import RepositoryLockedError
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import LockLostError

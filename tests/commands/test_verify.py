@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import backup as taking
-from bkctl.backup.proof import Proof
+from bkctl.backup import pipeline as taking
+from bkctl.backup.incremental.timestamp_eligibility import Proof
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import backup

@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.distributed.cluster_file import ClusterStore, Place
-from bkctl.backup.distributed.dask import dask_executor
-from bkctl.backup.executor import Executor
-from bkctl.backup.request import BackupRequest
-from bkctl.backup.scope import Scope
-from bkctl.backup.workers import backup_workers
+from bkctl.backup.dask.cluster_file import ClusterStore, Place
+from bkctl.backup.dask.executor import dask_executor
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.pipeline import take_backup
 from bkctl.commands.region_options import load_region_map
 from bkctl.process.events import Listener
 from bkctl.storage.url import parse_storage

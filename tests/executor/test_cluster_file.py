@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.distributed.cluster_file import read_cluster
+from bkctl.backup.dask.cluster_file import read_cluster
 from bkctl.errors import UsageError
 from bkctl.store.open_store import SourceOptions
 

@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.distributed.cluster_file import read_cluster
-from bkctl.backup.distributed.dask import DaskExecutor
-from bkctl.backup.distributed.scheduler import Scheduler
-from bkctl.backup.request import BackupRequest
-from bkctl.backup.scope import Scope
+from bkctl.backup.dask.cluster_file import read_cluster
+from bkctl.backup.dask.executor import DaskExecutor
+from bkctl.backup.dask.scheduler import Scheduler
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.pipeline import take_backup
 from bkctl.commands.region_options import load_region_map
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -547,7 +547,7 @@ def test_what_is_no_scheduler_is_said_in_one_line(
 ) -> None:
     import socket
 
-    monkeypatch.setattr("bkctl.backup.distributed.scheduler._CONNECT_SECONDS", 0.2)
+    monkeypatch.setattr("bkctl.backup.dask.scheduler._CONNECT_SECONDS", 0.2)
     file = tmp_path / "cluster.toml"
     file.write_text('[stores]\n1 = "/data"\n')
     for says in (b"", b"\xff" * 4096, b"HTTP/1.1 400 Bad Request\r\n\r\n"):

@@ -9,10 +9,10 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.distributed.messages import Parcel, Refused
-from bkctl.backup.distributed.remote import RemoteSource, difference
-from bkctl.backup.run import BackupRun, FairShares, RunResult
-from bkctl.backup.task import BackupTask, RangeDone, RangeStarted
+from bkctl.backup.dask.messages import Parcel, Refused
+from bkctl.backup.dask.remote import RemoteSource, difference
+from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.backup.worker.messages import BackupTask, RangeDone, RangeStarted
 from bkctl.cluster.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.cluster.replica_choice import Choice, ReplicaCandidate
 from bkctl.errors import CancelledError, CorruptionError, SourceError

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from bkctl.backup import stored_safe_point
-from bkctl.backup.failure import RangeFailure
-from bkctl.backup.fleet import part
-from bkctl.backup.resolve_locks import AskCluster
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.resolve_locks import AskCluster
+from bkctl.backup.parts import part
+from bkctl.backup.plan import tidb_safe_point as stored_safe_point
 from tests.commands.beside import beside
 from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet, content

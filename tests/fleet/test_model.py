@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.fleet.election import Waiting, hold
-from bkctl.backup.fleet.quorum import Quorum
-from bkctl.backup.fleet.state import AsOf, PartState, read_state
+from bkctl.backup.parts.quorum import Quorum
+from bkctl.backup.parts.replica_selection import Waiting, hold
+from bkctl.backup.parts.state import AsOf, PartState, read_state
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge

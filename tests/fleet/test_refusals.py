@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup.fleet.parts_folder import PartsFolder
-from bkctl.backup.fleet.state import PartState
+from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.parts.state import PartState
 from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.console import bkctl

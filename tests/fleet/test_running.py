@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.fleet.joining import is_over
+from bkctl.backup.parts.register import is_over
 from tests.commands.beside import beside
 from tests.fleet.commands import Fleet
 from tests.fleet.conftest import ACKED, END_TS
@@ -82,7 +82,7 @@ def test_a_part_that_was_cut_off_goes_on(dead3: list[Path], tmp_path: Path) -> N
 # Killed once its state is recorded, before any range is read.
 _KILLED = """
 import os, signal, sys
-from bkctl.backup.fleet import part
+from bkctl.backup.parts import part
 def kill(*given):
     os.kill(os.getpid(), signal.SIGKILL)
 part.run_plan = kill

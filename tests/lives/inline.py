@@ -138,7 +138,7 @@ class _Pool:
 
     def close(self) -> None:
         self._queue.clear()
-        if worker := sys.modules.get("bkctl.backup.worker"):
+        if worker := sys.modules.get("bkctl.backup.worker.main"):
             worker.close_opened()
         # The next command's tables may have the same ids.
         if slices := sys.modules.get("bkctl.restore.slices"):

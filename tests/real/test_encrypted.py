@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import structs
 
-from bkctl.backup.backup import take_backup
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.region_options import load_region_map

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup.resume import keep_finished
+from bkctl.backup.finalize.resume import keep_finished
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import whole_key_space

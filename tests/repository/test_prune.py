@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bkctl.backup.resume import check_same_settings
+from bkctl.backup.finalize.resume import check_same_settings
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.retention.policy import RetentionPolicy

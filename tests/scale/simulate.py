@@ -29,10 +29,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.backup import take_backup
-from bkctl.backup.cover import cover_of
-from bkctl.backup.request import BackupRequest
-from bkctl.backup.scope import Scope
+from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import encode
 from bkctl.commands.benchmark.stores import END_TS, KINDS, make_store
 from bkctl.process.events import Listener

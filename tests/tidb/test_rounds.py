@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup import schemas
+from bkctl.backup.finalize import br_schemas as schemas
 from examples.tikv_store import TikvStore
 from tests.backup.helpers import backup
 from tests.merge.chains import merged

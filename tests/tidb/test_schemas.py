@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from bkctl.backup import schemas
-from bkctl.backup.backup import take_backup
+from bkctl.backup.finalize import br_schemas as schemas
+from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
 from bkctl.maintain.verify.backup import check_description

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from bkctl.backup import backup as taking
-from bkctl.backup.proof import Proof
+from bkctl.backup import pipeline as taking
+from bkctl.backup.incremental.timestamp_eligibility import Proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose

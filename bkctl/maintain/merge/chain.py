@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.backup.changes import UNCHANGED
-from bkctl.backup.schemas import is_for_tables
+from bkctl.backup.dispatch.unchanged_files import UNCHANGED
+from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.fetching import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges

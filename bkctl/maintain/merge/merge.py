@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from bkctl import __version__
-from bkctl.backup.outcome import status_of, with_figures
-from bkctl.backup.pace import PaceNotes
-from bkctl.backup.resume import (
+from bkctl.backup.dispatch.dispatcher import BackupRun, RunResult
+from bkctl.backup.finalize.br_schemas import with_schemas
+from bkctl.backup.finalize.report import status_of, with_figures
+from bkctl.backup.finalize.resume import (
     BY_TABLE,
     MERGED_SHA256,
     begun_by_table,
@@ -29,10 +30,9 @@ from bkctl.backup.resume import (
     claim_info,
     keep_finished,
 )
-from bkctl.backup.run import BackupRun, RunResult
-from bkctl.backup.schemas import with_schemas
-from bkctl.backup.spans import finished_span, left_of
-from bkctl.backup.task import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
+from bkctl.backup.finalize.throughput import PaceNotes
+from bkctl.backup.model.range_progress import finished_span, left_of
+from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain
 from bkctl.maintain.merge.plan import PORTION_RANGES, Portions, portion_size

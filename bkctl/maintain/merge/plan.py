@@ -152,7 +152,7 @@ def portion_size(total: int, jobs: int) -> int:
 
 
 class Portions:
-    """Hands out the ranges portion by portion; see `bkctl.backup.run.Forward`."""
+    """Hands out the ranges portion by portion; see `bkctl.backup.dispatch.dispatcher.Forward`."""
 
     def __init__(self, ranges: Sequence[MergeRange], size: int) -> None:
         self._ranges, self._size = ranges, size

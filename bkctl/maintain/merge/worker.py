@@ -16,8 +16,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bkctl.backup.task import BackupTask, RangeFailed, RangeJob
-from bkctl.backup.worker import Emit, close_opened, run_job
+from bkctl.backup.worker.main import Emit, close_opened, run_job
+from bkctl.backup.worker.messages import BackupTask, RangeFailed, RangeJob
 from bkctl.errors import BkctlError, CancelledError, CorruptionError
 from bkctl.maintain.fetching import FileFetcher, ReadyFile
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange

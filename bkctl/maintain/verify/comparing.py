@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.request import RegionMapLoader
+from bkctl.backup.model.request import RegionMapLoader
 from bkctl.cluster.raft_apply.replica_status import refuse_troubled
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores, open_stores

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
-from bkctl.backup.resume import claim_info, keep_finished
+from bkctl.backup.finalize.resume import claim_info, keep_finished
 from bkctl.errors import StorageError, UsageError
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints

@@ -16,10 +16,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bkctl.backup.job import Claimed, RunContext
-from bkctl.backup.run import RunResult
-from bkctl.backup.task import BackupTask
-from bkctl.backup.workers import LocalExecutor, run_range_job
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.local_executor import LocalExecutor, run_range_job
+from bkctl.backup.model.context import Claimed, RunContext
+from bkctl.backup.worker.messages import BackupTask
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder

@@ -35,7 +35,7 @@ _GROUP_BYTES, _GROUP_ROWS = 16 << 20, 1 << 20
 
 
 class RowsFile(Protocol):
-    """A file of rows that is being written; see `bkctl.backup.saver.Unfinished`."""
+    """A file of rows that is being written; see `bkctl.backup.worker.uploader.Unfinished`."""
 
     @property
     def plain_bytes(self) -> int:

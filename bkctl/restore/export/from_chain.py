@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.backup.balance import Sizes, balance
-from bkctl.backup.execute import staging_folder
-from bkctl.backup.failure import RangeFailure
-from bkctl.backup.job import Claimed, RunContext
-from bkctl.backup.run import BackupRun, FairShares, RunResult
-from bkctl.backup.spans import left_of
+from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares, RunResult
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.split_ranges import Sizes, balance
+from bkctl.backup.model.context import Claimed, RunContext
+from bkctl.backup.model.range_progress import left_of
+from bkctl.backup.phases import staging_folder
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE

@@ -9,21 +9,21 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.backup.balance import Sizes
-from bkctl.backup.completeness import with_states
-from bkctl.backup.execute import run_plan
-from bkctl.backup.executor import Executor
-from bkctl.backup.follow import Base
-from bkctl.backup.job import Claimed, Job, RunContext, StoreReads
-from bkctl.backup.opening import Opened, open_request
-from bkctl.backup.peek import peek_schemas
-from bkctl.backup.planning import may_have_schemas_in, plan_reads
-from bkctl.backup.replan import plan_and_check, wanted_by
-from bkctl.backup.request import BackupRequest
-from bkctl.backup.run import RunResult
-from bkctl.backup.salvage import take_losses
-from bkctl.backup.scope import Scope
-from bkctl.backup.stored_safe_point import stored_safe_point
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.split_ranges import Sizes
+from bkctl.backup.finalize.recovery_point import with_states
+from bkctl.backup.incremental.base_selection import Base
+from bkctl.backup.model.context import Claimed, Job, RunContext, StoreReads
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.phases import run_plan
+from bkctl.backup.plan.build_plan import may_have_schemas_in, plan_reads
+from bkctl.backup.plan.damaged_store import take_losses
+from bkctl.backup.plan.open_stores import Opened, open_request
+from bkctl.backup.plan.replan import plan_and_check, wanted_by
+from bkctl.backup.plan.schema_lookup import peek_schemas
+from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_ahead
 from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from bkctl.backup.saver import PendingFile, Saver
+from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
@@ -59,7 +59,7 @@ class TooNarrowColumnError(BkctlError):
 
 
 class RowFiles:
-    """Writes what a range holds; see `bkctl.backup.task.RangeOutput`."""
+    """Writes what a range holds; see `bkctl.backup.worker.messages.RangeOutput`."""
 
     room = _BATCH_BYTES
 

@@ -6,7 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.backup.task import BackupTask
+from bkctl.backup.worker.messages import BackupTask
 from bkctl.restore.export.pairs import ExportKeyFormat
 from bkctl.restore.export.tables import ExportedTables
 

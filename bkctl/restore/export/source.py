@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from bkctl.backup.failure import RangeFailure
-from bkctl.backup.job import Claimed, RunContext
-from bkctl.backup.run import RunResult
-from bkctl.backup.task import BackupTask
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.model.context import Claimed, RunContext
+from bkctl.backup.worker.messages import BackupTask
 from bkctl.errors import UsageError
 from bkctl.regions.plan import BackupRange
 from bkctl.restore.export.request import ExportRequest

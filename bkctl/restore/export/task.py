@@ -9,8 +9,8 @@ from bkctl.restore.export.chain_view import ChainView
 from bkctl.restore.export.settings import ExportSettings
 
 if TYPE_CHECKING:
-    from bkctl.backup.saver import PendingFile, Saver
-    from bkctl.backup.task import RangeOutput
+    from bkctl.backup.worker.messages import RangeOutput
+    from bkctl.backup.worker.uploader import PendingFile, Saver
     from bkctl.regions.plan import BackupRange
     from bkctl.store.db.database import Database
 

@@ -1,0 +1,1 @@
+"""Back up stores on several machines through a Dask cluster."""

@@ -1,0 +1,65 @@
+"""Decides locks where the stores are on many machines: before their ranges are read, and once.
+
+What decides a lock may be on any of them. So the coordinator lists the locks that are in the way
+and asks the stores for what their transactions came to, as a worker asks the views at hand.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+
+from bkctl.backup.dask.remote import RemoteSource
+from bkctl.backup.model.range_progress import by_view, span_of
+from bkctl.backup.worker.key_routes import Routes
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.mvcc.format.lock import DecidedLock, parse_lock
+from bkctl.mvcc.scan.lock_inference import Home
+from bkctl.mvcc.scan.lock_resolution import LockDecider
+from bkctl.regions.plan import BackupRange
+
+
+class RemoteLockDecisions:
+    """Locks that are decided, by the views that they lie in; each view's are in key order."""
+
+    def __init__(self, by_view: Sequence[Sequence[DecidedLock]]) -> None:
+        self._by_view = by_view
+
+    def within(self, ranges: Iterable[BackupRange]) -> tuple[DecidedLock, ...]:
+        """Those that lie in ranges."""
+        found: list[DecidedLock] = []
+        for brange in ranges:
+            own, end = self._by_view[brange.view], brange.raw_end_key
+            first = bisect_left(own, brange.raw_start_key, key=lambda lock: lock.key)
+            last = bisect_left(own, end, key=lambda lock: lock.key) if end else len(own)
+            found += own[first:last]
+        return tuple(found)
+
+
+def decide_locks(
+    sources: Sequence[RemoteSource],
+    ranges: Sequence[BackupRange],
+    end_ts: int,
+    routes: Sequence[BackupRange] | None,
+) -> RemoteLockDecisions:
+    """Decide the locks that block a snapshot in ranges; those that nobody can are left out.
+
+    `routes` are where keys count, in a dead cluster (`bkctl.mvcc.scan.lock_inference`).
+    """
+    decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
+    decided: list[list[DecidedLock]] = []
+    for source, own in zip(sources, by_view(ranges, len(sources)), strict=True):
+        locks = source.blocking_locks(list(map(span_of, own)), end_ts) if own else []
+        found = (decider.decide(decode_data_key(key), parse_lock(value)) for key, value in locks)
+        decided.append(sorted(filter(None, found), key=lambda lock: lock.key))
+    return RemoteLockDecisions(decided)
+
+
+def _home(routes: Sequence[BackupRange], sources: Sequence[RemoteSource]) -> Home:
+    found = Routes.of(routes)
+
+    def home(raw_key: bytes) -> RemoteSource | None:
+        view = found.view_of(raw_key)
+        return None if view is None else sources[view]
+
+    return home

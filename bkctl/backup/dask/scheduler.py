@@ -1,0 +1,238 @@
+"""A Dask cluster as its client: who works there, tasks for one worker, events, who is lost.
+
+Source: distributed's Client (`submit`, `run`, `subscribe_topic`, `scheduler_info`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import pickle
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from concurrent import futures
+from typing import Any, TypeVar
+from uuid import uuid4
+
+from msgspec import Struct
+
+from bkctl import __version__
+from bkctl.backup.dask import bridge
+from bkctl.errors import BkctlError, CancelledError, UsageError, WorkerDiedError, missing_library
+
+_CONNECT_SECONDS = 15.0
+_CALL_SECONDS = 30.0
+_LOOK_SECONDS = 1.0
+_ANSWER_SECONDS = 0.5
+RESOURCE = "store-"
+_T = TypeVar("_T")
+
+
+class DaskWorker(Struct, frozen=True):
+    """A Dask worker that reads stores; `slots` are the jobs at once that it has for each."""
+
+    address: str
+    name: str
+    host: str
+    slots: Mapping[int, int]
+
+    def __str__(self) -> str:
+        return self.address if self.name == self.address else f"{self.name} ({self.address})"
+
+
+class WorkerLostError(WorkerDiedError):
+    """A Dask worker is gone, with what it had in hand."""
+
+
+class Scheduler:
+    """A context manager: a connection to a scheduler, all of whose methods any thread may call.
+
+    `present` are the addresses of all workers, as of a second ago; `workers` are those of them that
+    say which stores they can read.
+    """
+
+    def __init__(self, address: str) -> None:
+        """Connect; UsageError where that fails. `address` is Dask's own, tcp:// or tls://."""
+        self.address = address
+        self.present: frozenset[str] = frozenset()
+        self.workers: tuple[DaskWorker, ...] = ()
+        self._client = _connected(address)
+        self._ended = threading.Event()
+        beside(self._watch)
+
+    def __enter__(self) -> Scheduler:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Let it go, with all that it holds for us."""
+        self._ended.set()
+        with contextlib.suppress(Exception), _silence():
+            self._client.close(timeout=_LOOK_SECONDS * 5)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection has broken; what the scheduler held for us is gone then."""
+        return bool(self._client.status != "running")
+
+    def look(self) -> None:
+        """See which workers there are now; raises WorkerDiedError."""
+        try:
+            found = self._client.scheduler_info(n_workers=-1)["workers"]
+        except Exception as e:  # noqa: BLE001
+            raise WorkerDiedError(
+                f"the Dask scheduler {self.address} does not answer ({type(e).__name__}); look "
+                "whether it runs"
+            ) from None
+        workers = []
+        for address, info in found.items():
+            slots = _slots(info.get("resources") or {}, int(info["nthreads"]))
+            if slots and info.get("status") == "running":
+                workers.append(DaskWorker(address, str(info["name"]), str(info["host"]), slots))
+        self.present, self.workers = frozenset(found), tuple(workers)
+
+    def _watch(self) -> None:
+        while not self._ended.wait(_LOOK_SECONDS):
+            with contextlib.suppress(WorkerDiedError):  # `is_lost` tells in time
+                self.look()
+
+    def subscribe(self, handler: Callable[[Any], None]) -> str:
+        """Have `handler` told, in another thread, what is logged, pickled, for the topic returned.
+
+        What a task logs is told before its future's callbacks are called.
+        """
+        topic = f"bkctl-{uuid4().hex}"
+        self._client.subscribe_topic(topic, lambda event: handler(pickle.loads(event[1])))
+        return topic
+
+    def submit(self, worker: str, store: int | None, function: Any, *args: Any) -> Any:
+        """A task for one worker and no other, of its resource for a store if that is given."""
+        return self._client.submit(
+            function,
+            *args,
+            key=f"bkctl-{function.__name__}-{uuid4().hex}",
+            pure=False,
+            workers=[worker],
+            allow_other_workers=False,
+            resources={f"{RESOURCE}{store}": 1} if store is not None else None,
+        )
+
+    def result(self, future: Any, worker: str, is_cancelled: Callable[[], bool]) -> Any:
+        """A task's result; WorkerLostError once its worker is gone, CancelledError if asked to."""
+        is_done = threading.Event()
+        future.add_done_callback(lambda _: is_done.set())
+        while not is_done.wait(_ANSWER_SECONDS):
+            if is_cancelled():
+                future.cancel()
+                raise CancelledError(0)
+            if self.is_lost or worker not in self.present:
+                raise self._lost(worker, "it is not there any more")
+        try:
+            return future.result(timeout=_CALL_SECONDS)
+        except (Exception, asyncio.CancelledError) as e:  # noqa: BLE001
+            raise self._lost(worker, f"{type(e).__name__}: {e}") from None
+
+    def _lost(self, worker: str, why: str) -> BkctlError:
+        if self.is_lost:
+            return WorkerDiedError(f"the connection to the Dask scheduler {self.address} broke")
+        return WorkerLostError(f"Dask worker {worker} was lost ({why})")
+
+    def run(
+        self, workers: list[str], function: Any, *args: Any, seconds: float = _CALL_SECONDS
+    ) -> dict[str, Any]:
+        """Run a function in workers beside their tasks; what each of them answered, or raised.
+
+        None has answered where that takes longer than so many seconds.
+        """
+        answers = beside(
+            lambda: self._client.run(function, *args, workers=workers, on_error="return")
+        )
+        with contextlib.suppress(Exception):
+            return dict(answers.result(seconds))
+        return {}
+
+    def ask_about(self, worker: DaskWorker) -> bridge.About:
+        """What a worker is; UsageError for one that runs another bkctl."""
+        answer = self.run([worker.address], bridge.about).get(worker.address)
+        if isinstance(answer, ModuleNotFoundError | AttributeError):
+            raise UsageError(
+                f"Dask worker {worker}: there is no bkctl {__version__} ({answer}); install "
+                "it there from a checkout of that version: pip install '.[dask]'"
+            )
+        if not isinstance(answer, bridge.About):
+            raise BkctlError(f"Dask worker {worker} does not answer")
+        if answer.version != __version__:
+            raise UsageError(
+                f"Dask worker {worker} runs bkctl {answer.version}, this is {__version__}; "
+                "install the same everywhere"
+            )
+        return answer
+
+
+def beside(call: Callable[[], _T]) -> futures.Future[_T]:
+    """Call in a thread of its own, for which nobody has to wait in the end."""
+    future: futures.Future[_T] = futures.Future()
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except BaseException as e:  # noqa: BLE001
+            future.set_exception(e)
+
+    threading.Thread(target=run, name="dask-beside", daemon=True).start()
+    return future
+
+
+def _slots(resources: Mapping[str, float], threads: int) -> dict[int, int]:
+    """By store the jobs at once: no more than the worker has threads, each of which waits for one.
+
+    Resources are counts that a worker is started with: `--resources store-4=2`.
+    """
+    return {
+        int(name.removeprefix(RESOURCE)): max(1, min(int(count), threads))
+        for name, count in resources.items()
+        if name.startswith(RESOURCE) and name.removeprefix(RESOURCE).isdecimal() and count >= 1
+    }
+
+
+def _connected(address: str) -> Any:
+    try:
+        import dask
+
+        # Set before distributed is loaded, which makes its loggers then.
+        dask.config.set({"logging.distributed": "critical"})
+        import distributed
+    except ImportError:
+        raise missing_library("--executor dask://", "distributed>=2024.8") from None
+    for name in ("distributed", "tornado.application", "asyncio"):
+        logging.getLogger(name).setLevel(logging.CRITICAL + 1)
+    warnings.filterwarnings("ignore", module="distributed")
+
+    def connect() -> Any:
+        untyped: Any = distributed
+        security = untyped.Security(require_encryption=True) if address[:3] == "tls" else None
+        return untyped.Client(
+            address, timeout=_CONNECT_SECONDS, security=security, set_as_default=False
+        )
+
+    try:
+        # What is no scheduler may say nothing, or half of something, for ever.
+        return beside(connect).result(_CONNECT_SECONDS + _LOOK_SECONDS)
+    except futures.TimeoutError:
+        reason = f"no answer in {_CONNECT_SECONDS:.0f} s"
+    except Exception as e:  # noqa: BLE001
+        reason = " ".join(str(e).split())[:200] or type(e).__name__
+    raise UsageError(
+        f"Dask scheduler {address}: cannot connect ({reason}); check --executor, and "
+        "whether `dask scheduler` runs there"
+    )
+
+
+@contextlib.contextmanager
+def _silence() -> Iterator[None]:
+    logging.disable(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logging.disable(logging.NOTSET)

@@ -1,0 +1,167 @@
+"""A store as the agent on its machine has it: answers what is asked of it, and fits jobs to it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+
+from msgspec import Struct, structs
+
+from bkctl.backup.dispatch import unchanged_files as changes
+from bkctl.backup.dispatch.unchanged_files import Changes
+from bkctl.backup.dispatch.untracked_ssts import refuse_forgotten_files
+from bkctl.backup.worker.messages import BackupTask, RangeJob
+from bkctl.cluster.raft_apply.replayer import RaftReplayer
+from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+from bkctl.cluster.replayed_store import RaftSource
+from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.mvcc.format.lock import parse_lock
+from bkctl.process.folders import PrivateFolder, refuse_work_dir_in
+from bkctl.regions.plan import BackupRange
+from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.store.format.manifest import LiveFile
+from bkctl.store.open_store import SourceOptions
+from bkctl.store.titan.manifest import BlobFileMeta
+
+
+class RemoteStoreFacts(Struct, frozen=True):
+    """What a store that is ready says of itself; see `bkctl.cluster.open_store.OpenStore`."""
+
+    ident: StoreIdent
+    path: Path
+    db_dir: Path
+    families: tuple[str, ...]
+    is_live: bool
+    is_encrypted: bool
+    is_ttl_known: bool
+    is_log_ignored: bool
+    has_regions: bool
+    replica_statuses: tuple[ReplicaStatus, ...]
+    live_files: tuple[LiveFile, ...]
+    blob_files: tuple[BlobFileMeta, ...]
+    written_at: float
+
+
+class WorkerStore:
+    """Nothing can be asked before `open`; its methods raise BkctlError."""
+
+    _source: RaftSource
+    _replaying: AbstractContextManager[RaftReplayer | None]
+    _replayer: RaftReplayer | None
+
+    def __init__(self, is_cancelled: Callable[[], bool]) -> None:
+        self._is_cancelled = is_cancelled
+        self._held = ExitStack()
+        self._staging: Path | None = None
+        self._place = ""
+        self._tasks: tuple[BackupTask, BackupTask] | None = None
+
+    def open(self, options: SourceOptions, place: str) -> bool:
+        """Pin the store, whose logs are then applied as told; whether it has a raft log.
+
+        `place` is the agent's, as it is known to the coordinator.
+        """
+        self._place = place
+        self._source = RaftSource(options, self._is_cancelled, is_led=True)
+        self._held.callback(self._source.close)
+        self._replaying = self._source.replaying()
+        self._replayer = self._replaying.__enter__()
+        return self._replayer is not None
+
+    def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
+        """Only for a store that has a raft log."""
+        assert self._replayer is not None
+        return self._replayer.read()
+
+    def apply(self, decided: Mapping[int, int]) -> tuple[ReplicaStatus, ...]:
+        assert self._replayer is not None
+        return self._replayer.apply(decided)
+
+    def finish(self) -> RemoteStoreFacts:
+        """The store is ready after it."""
+        source = self._source
+        if self._replayer is not None:
+            self._replayer.finish()
+        self._replaying.__exit__(None, None, None)
+        source.finish_opening()
+        if not source.options.point_in_time:
+            refuse_forgotten_files(source)
+        return RemoteStoreFacts(
+            ident=source.ident,
+            path=source.path,
+            db_dir=source.db_dir,
+            families=tuple(source.families),
+            is_live=source.is_live,
+            is_encrypted=source.is_encrypted,
+            is_ttl_known=source.is_ttl_known,
+            is_log_ignored=source.is_log_ignored,
+            has_regions=source.has_region_records(),
+            replica_statuses=source.replica_statuses,
+            live_files=source.live_files(),
+            blob_files=source.blob_files,
+            written_at=source.written_at,
+        )
+
+    def region_records(self) -> list[tuple[bytes, bytes]]:
+        return list(self._source.region_records())
+
+    def records(self, family: str, lower: bytes, upper: bytes) -> list[tuple[bytes, bytes]]:
+        return list(self._source.records(family, lower, upper))
+
+    def without(self, files: Iterable[LiveFile]) -> Path:
+        return self._source.without(files)
+
+    def find_changes(self, ranges: Sequence[BackupRange], start_ts: int, end_ts: int) -> Changes:
+        return changes.find_changes(self._source, ranges, start_ts, end_ts)
+
+    def blocking_locks(
+        self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
+    ) -> list[tuple[bytes, bytes]]:
+        """The locks in spans of data keys that block a snapshot: data keys and values."""
+        return [
+            (data_key, value)
+            for span in spans
+            for data_key, value in self._source.records("lock", *span)
+            if parse_lock(value).blocks(decode_data_key(data_key), end_ts)
+        ]
+
+    def localise(self, job: RangeJob) -> RangeJob:
+        """The job with all that is this machine's own: the view, places for files, limits."""
+        if self._tasks is None or self._tasks[0] != job.task:
+            self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
+        return structs.replace(job, task=self._tasks[1])
+
+    def _local_task(self, task: BackupTask, number: int) -> BackupTask:
+        source = self._source
+        source.rest()
+        view = task.views[number]
+        if view.place != self._place:
+            # Made for another agent: the ranges are as well read where no file is left out.
+            view = structs.replace(
+                view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
+            )
+        views = (*task.views[:number], view, *task.views[number + 1 :])
+        storage, staging, staging_cipher = task.storage, task.staging, task.staging_cipher
+        if storage.rate_limit is not None:
+            state = source.db_dir.parent / "rate-limit"
+            limit = structs.replace(storage.rate_limit, state=state)
+            storage = structs.replace(storage, rate_limit=limit)
+        if storage.scheme != "local":
+            if task.cipher is not None:
+                refuse_work_dir_in(storage.path, source.options.work_dir)
+            if self._staging is None:
+                folder = PrivateFolder("bkctl-staging-", source.options.work_dir)
+                self._staging = self._held.enter_context(folder)
+            staging = self._staging
+            if source.is_encrypted and task.cipher is None:
+                from bkctl.codec.cipher import random_cipher
+
+                staging_cipher = random_cipher()
+        return structs.replace(
+            task, views=views, storage=storage, staging=staging, staging_cipher=staging_cipher
+        )
+
+    def close(self) -> None:
+        """Let the store go, with all folders."""
+        self._held.close()

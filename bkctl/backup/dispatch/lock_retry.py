@@ -1,0 +1,89 @@
+"""Waits for locks: ranges that failed on them are tried again, each time in a fresh view.
+
+The snapshot stays that of the backup's timestamp. A view taken later shows the same of it, and in
+addition how transactions have ended that were open before.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+
+from msgspec import Struct
+
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.regions.plan import BackupRange
+
+_PAUSE_SECONDS, _SHORTEST_PAUSE = 2.0, 0.1
+_POLL_SECONDS = 0.2
+LOCKED = "key_is_locked"
+
+Again = Callable[[list[BackupRange]], RunResult]
+"""Backs up these ranges from a fresh view."""
+EndLocks = Callable[[list[RangeFailure]], tuple[list[RangeFailure], list[RangeFailure]]]
+"""Ends the locks that ranges failed on as far as it can: those that stay locked, and the others."""
+
+
+class Timeout(Struct, frozen=True):
+    """How long to wait for locks in all, in seconds; `clock` and `pause` are time's own."""
+
+    seconds: float
+    clock: Callable[[], float] = time.monotonic
+    pause: Callable[[float], None] = time.sleep
+
+
+def wait_for_locks(
+    result: RunResult,
+    timeout: Timeout,
+    again: Again,
+    is_cancelled: Callable[[], bool],
+    end: EndLocks = lambda locked: ([], locked),
+    pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
+) -> RunResult:
+    """Try what failed on locks again until nothing does, or the time is up; the whole result.
+
+    With `end` only what it says may be free. `pauses` are the first and the longest, in seconds.
+    """
+    deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
+    held: list[RangeFailure] = []
+    while not result.cancelled and (locked := [f for f in result.failures if f.kind == LOCKED]):
+        stay, free = end(locked)
+        held += stay
+        others = [failure for failure in result.failures if failure.kind != LOCKED]
+        result.failures = others + free
+        left = deadline - timeout.clock()
+        if free and left > 0:
+            pause_for(min(left, pause), timeout, is_cancelled)
+            pause = min(max(pause * 2, _SHORTEST_PAUSE), longest)
+        result.cancelled = is_cancelled()
+        if not free or left <= 0 or result.cancelled:
+            break
+        result = joined(result, again([failure.backup_range for failure in free]), others)
+    result.failures += held
+    return result
+
+
+def pause_for(seconds: float, timeout: Timeout, is_cancelled: Callable[[], bool]) -> None:
+    """Let so many seconds go by, or those until `is_cancelled`."""
+    until = timeout.clock() + seconds
+    while (left := until - timeout.clock()) > 0 and not is_cancelled():
+        timeout.pause(min(left, _POLL_SECONDS))
+
+
+def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) -> RunResult:
+    """What two runs came to: the second did again what failed in the first, but for `kept`."""
+    return RunResult(
+        before.done + after.done,
+        before.done_ranges + after.done_ranges,
+        before.files + after.files,
+        [*kept, *after.failures],
+        before.decided_locks + after.decided_locks,
+        after.cancelled,
+        before.has_losses or after.has_losses,
+        before.unchanged + after.unchanged,
+        before.in_full + after.in_full,
+        before.lost + after.lost,
+        before.contents + after.contents,
+        max(before.newest_ts, after.newest_ts),
+    )

@@ -1,1 +1,0 @@
-"""Backups over the machines that the stores are on."""

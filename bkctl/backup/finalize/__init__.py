@@ -1,0 +1,1 @@
+"""Resume from checkpoints, and write a backup's report and metadata."""

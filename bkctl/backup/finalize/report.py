@@ -1,0 +1,202 @@
+"""What came of a backup: its report, and the description that publishes it."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Iterable
+from operator import xor
+
+from msgspec import structs
+
+from bkctl import __version__
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.finalize.recovery_point import with_through
+from bkctl.backup.incremental.content_digests import since_base
+from bkctl.backup.incremental.timestamp_eligibility import lineage_of
+from bkctl.backup.model.context import Job, ReadPlan
+from bkctl.backup.model.key_coverage import taken_in_full, told_apart, without
+from bkctl.backup.model.range_progress import span_of, whole_of
+from bkctl.backup.model.request import BackupRequest
+from bkctl.errors import BkctlError, CancelledError
+from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
+from bkctl.regions.plan import to_raw_key
+from bkctl.repository.backup_dir.report import (
+    KeyRange,
+    RangeCounts,
+    RangeError,
+    Report,
+    StoreLineage,
+)
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, Content, KeySet, UncoveredKeys
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.store.open_store import Source
+
+_ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
+
+
+def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Report:
+    """Sum a run up; `resumed` ranges were finished by runs before.
+
+    Ranges count as the plan has them, though they may have been done in parts.
+    """
+    request, scope, plan = job.request, job.scope, read.plan
+    failed_in = [whole_of(span_of(f.backup_range), plan.ranges) for f in result.failures]
+    failed = len({span_of(whole) for whole in failed_in if whole is not None})
+    done = result.done
+    lost = told_apart((*read.lost, *result.lost), ALL_KEYS)
+    if lost and status_of(result) == "ok":
+        done = len(plan.ranges)  # all but what was lost of them
+    covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
+    covered = taken_in_full(covered, result.in_full)
+    covered = with_through(covered, job, read, result.newest_ts)
+    report = Report(
+        name=job.name,
+        status="partial" if lost and status_of(result) == "ok" else status_of(result),
+        mode=scope.mode,
+        start_ts=scope.start_ts,
+        end_ts=scope.end_ts,
+        store_id=job.store_id,
+        cluster_id=job.stores.ident.cluster_id,
+        ranges=RangeCounts(len(plan.ranges), done, failed, len(plan.skipped)),
+        storage=str(request.storage),
+        codec=request.compression.codec,
+        started_at=job.begun,
+        resumed=resumed,
+        base=job.base.name,
+        base_end_ts=job.base.start_ts if job.base.name else 0,
+        base_sha256=job.base.sha256,
+        note=job.base.note,
+        covered=covered,
+        contents=_contents(job, read, result),
+        complete_through=job.base.through.after(covered).least(scope.asked),
+        lost=lost,
+        uncovered=read.cover.uncovered,
+        replicas=read.replicas,
+        notes=read.notes,
+        minority=read.minority,
+        skipped=plan.skipped,
+        gaps=tuple(
+            KeyRange(
+                to_raw_key(gap.start_key, scope.has_plain_keys),
+                to_raw_key(gap.end_key, scope.has_plain_keys),
+            )
+            for gap in plan.gaps
+        ),
+    )
+    return with_figures(report, result)
+
+
+def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
+    """What tells the next backup which ranges show the same then; files of raw pairs say it."""
+    if job.scope.is_raw:
+        return ()
+    untouched = KeySet.of(
+        KeyRange(brange.raw_start_key, brange.raw_end_key) for brange in read.plan.unchanged
+    )
+    known = [each for each in job.base.sums if untouched.has(each.keys)]
+    return tuple(sorted([*result.contents, *known], key=lambda each: each.keys.start_key))
+
+
+def lineages_of(job: Job) -> tuple[StoreLineage, ...]:
+    """What tells the next backup what has come into the stores since."""
+    if job.scope.is_raw:
+        return ()
+    return tuple(
+        StoreLineage(source.ident.store_id, lineage_of(source))
+        for source in job.stores.sources
+        if isinstance(source, Source)
+    )
+
+
+def refusal_report(job: Job, read: ReadPlan) -> Report:
+    """The report of a run that was not begun, as it would not cover what it is asked for."""
+    report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
+    errors = (*errors_of(read.cover.uncovered), *report.errors)
+    return structs.replace(report, status="failed", errors=errors)
+
+
+def errors_of(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
+    """What is not covered, as errors of TiKV's kinds."""
+    return tuple(
+        RangeError(
+            each.region_id,
+            each.keys.start_key,
+            each.keys.end_key,
+            NOT_LEADER if each.reason.startswith(_ELSEWHERE) else REGION_NOT_FOUND,
+            f"not covered: {each.reason}",
+        )
+        for each in uncovered
+    )
+
+
+def status_of(result: RunResult) -> str:
+    """A report's status after a run."""
+    if result.cancelled:
+        return "cancelled"
+    if result.failures:
+        return "partial" if result.done else "failed"
+    return "ok"
+
+
+def with_figures(report: Report, result: RunResult) -> Report:
+    """The report with what a run adds up to: files, errors, locks, the time until now."""
+    return structs.replace(
+        report,
+        files=len(result.files),
+        total_kvs=sum(file.total_kvs for file in result.files),
+        total_bytes=sum(file.total_bytes for file in result.files),
+        crc64xor=functools.reduce(xor, (file.crc64xor for file in result.files), 0),
+        size=sum(file.size for file in result.files),
+        seconds=round(time.time() - report.started_at, 3),
+        errors=tuple(
+            RangeError(
+                failure.backup_range.region.id,
+                failure.backup_range.raw_start_key,
+                failure.backup_range.raw_end_key,
+                failure.kind,
+                failure.message,
+            )
+            for failure in result.failures
+        ),
+        decided_locks=tuple(result.decided_locks),
+    )
+
+
+def failed_report(request: BackupRequest, error: BkctlError, begun: float) -> Report:
+    """The report of a run that ended before it had any: nothing is done, this is why."""
+    scope = request.scope
+    return Report(
+        name=request.name or default_backup_name(scope.end_ts, scope.kind),
+        status="cancelled" if isinstance(error, CancelledError) else "failed",
+        mode=scope.mode,
+        start_ts=scope.start_ts,
+        end_ts=scope.end_ts,
+        store_id=request.store_id or 0,
+        seconds=round(time.time() - begun, 3),
+        errors=(RangeError(0, scope.start_key, scope.end_key, error.kind, str(error)),),
+        storage=str(request.storage),
+        codec=request.compression.codec,
+        started_at=begun,
+    )
+
+
+def make_meta(job: Job, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
+    """The backupmeta of a run whose ranges are all done, but for what was lost."""
+    scope, ident = job.scope, job.stores.ident
+    raw_ranges = (RawRange(scope.start_key, scope.end_key, scope.family),) if scope.is_raw else ()
+    return BackupMeta(
+        cluster_id=ident.cluster_id,
+        cluster_version="",
+        files=tuple(result.files),
+        start_version=scope.start_ts,
+        end_version=scope.end_ts,
+        is_raw_kv=scope.is_raw,
+        is_txn_kv=not scope.is_raw,
+        raw_ranges=raw_ranges,
+        api_version=ident.api_version,
+        backup_size=sum(file.size for file in result.files),
+        br_version=f"bkctl {__version__}",
+        is_partial=is_partial,
+    )

@@ -1,0 +1,1 @@
+"""Select the base of an incremental backup, detect changes, and hold back GC."""

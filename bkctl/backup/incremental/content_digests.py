@@ -1,0 +1,167 @@
+"""What a chain holds of raw pairs without timestamps, stretch by stretch: hashes tell what changed.
+
+    chain      |--file a--|--file b--|  no file  |--file c--|
+    contents   |  hash a  |  hash b  |  of none  |  hash c  |
+    store now  |   same   |  others  |   none    |   none   |
+    backup     |          |-new file-|           |          |   covers b and c in full
+
+What a backup covers in full takes the place of all that older ones have of it, so deletes need no
+records: see `bkctl.repository.catalog.chain_coverage`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.coalesce_ranges import JoinedRange
+from bkctl.codec.memcomparable import encode
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
+from bkctl.repository.catalog.chain_coverage import chain_coverage, link_of
+from bkctl.repository.catalog.listing import open_backup
+
+if TYPE_CHECKING:
+    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.storage.base import Storage
+
+
+def read_contents(
+    storage: Storage, chain: Iterable[BackupSummary], nothing: bytes
+) -> tuple[Content, ...]:
+    """What a chain, oldest first, holds at its end, in key order; `nothing` is the hash of none.
+
+    Keys of files that have no hash, or of which only a part counts, are left out.
+    """
+    described = []
+    for backup in chain:
+        backup_dir = open_backup(storage, backup.name)
+        meta, report = backup_dir.read_meta(), backup_dir.read_report()
+        link = link_of(backup_dir, meta, report, backup.facts.window)
+        described.append((link, [(file.keys, file.content) for file in meta.files]))
+    coverage = chain_coverage([link for link, _ in described])
+    found: list[Content] = []
+    held: list[KeyRange] = []
+    for (_, files), usable in zip(described, coverage.usable, strict=True):
+        for keys, digest in files:
+            own = usable.within(keys).ranges
+            held += own
+            if digest and own == (keys,):
+                found.append(Content(keys, digest))
+    found += (Content(keys, nothing) for keys in (coverage.whole - KeySet.of(held)).ranges)
+    return tuple(sorted(found, key=_start_of))
+
+
+def cut_by_contents(
+    ranges: Iterable[BackupRange], contents: Sequence[Content]
+) -> Iterator[BackupRange]:
+    """The same keys in ranges that each are, where possible, one of `contents`, and know its hash.
+
+    `ranges` are in key order, of plain keys and one view; `contents` in key order.
+    """
+    for run in _runs(ranges):
+        at: bytes | None = run[0].start_key
+        end = run[-1].end_key
+        for content in contents[bisect_left(contents, run[0].start_key, key=_start_of) :]:
+            keys = content.keys
+            if end and (not keys.end_key or keys.end_key > end):
+                break
+            if at is not None and at < keys.start_key:
+                yield from _within(run, at, keys.start_key)
+            members = tuple(_within(run, keys.start_key, keys.end_key))
+            yield from _together(members, content)
+            at = keys.end_key or None
+        if at is not None and not (end and at == end):
+            yield from _within(run, at, end)
+
+
+def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
+    """Cut ranges that are compared as the sums are cut of the keys that a base shows.
+
+    `ranges` are of one view. Others stay as they are, and all are in key order as before.
+    """
+    ranges = list(ranges)
+    encoded = [
+        replace(each, keys=KeyRange(_encoded(each.keys.start_key), _encoded(each.keys.end_key)))
+        for each in sums
+    ]
+    found = [brange for brange in ranges if not brange.is_compared]
+    found += cut_by_contents((brange for brange in ranges if brange.is_compared), encoded)
+    return sorted(found, key=attrgetter("start_key"))
+
+
+def since_base(
+    covered: Iterable[CoveredKeys], unchanged: Iterable[KeyRange], start_ts: int
+) -> tuple[CoveredKeys, ...]:
+    """What a backup covers, of which it has `unchanged` keys only since its base."""
+    since = KeySet.of(unchanged)
+    if not since:
+        return tuple(covered)
+    found: list[CoveredKeys] = []
+    for each in covered:
+        known = since.within(each.keys)
+        found += (replace(each, keys=keys, start_ts=start_ts) for keys in known.ranges)
+        found += (replace(each, keys=keys) for keys in (KeySet((each.keys,)) - known).ranges)
+    return tuple(sorted(found, key=lambda each: each.keys.start_key))
+
+
+def _encoded(raw_key: bytes) -> bytes:
+    return encode(raw_key) if raw_key else b""
+
+
+def _start_of(content: Content) -> bytes:
+    return content.keys.start_key
+
+
+def _runs(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]]:
+    """Ranges that follow each other without a gap."""
+    run: list[BackupRange] = []
+    for brange in ranges:
+        if run and run[-1].end_key != brange.start_key:
+            yield run
+            run = []
+        run.append(brange)
+    if run:
+        yield run
+
+
+def _within(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[BackupRange]:
+    """The parts of a run's ranges in [start, end), an empty end being infinity."""
+    first = bisect_left(run, start, key=lambda brange: brange.start_key)
+    if first == len(run) or run[first].start_key != start:
+        first -= 1
+    for brange in run[first:]:
+        if end and brange.start_key >= end:
+            return
+        is_cut = end and (not brange.end_key or brange.end_key > end)
+        yield replace(
+            brange,
+            start_key=max(start, brange.start_key),
+            end_key=end if is_cut else brange.end_key,
+        )
+
+
+def _together(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
+    """What a content is of as one range; as it was where different states of it are read."""
+    first = members[0]
+    if len(members) == 1:
+        return (replace(first, content=content.digest),)
+    if any(member.as_of != first.as_of for member in members):
+        return members
+    joined = JoinedRange(
+        first.region,
+        first.start_key,
+        members[-1].end_key,
+        first.is_raw,
+        takes_all=first.takes_all,
+        view=first.view,
+        as_of=first.as_of,
+        content=content.digest,
+        is_compared=first.is_compared,
+        members=members,
+    )
+    return (joined,)

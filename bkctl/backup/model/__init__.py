@@ -1,0 +1,1 @@
+"""The request and the state that the phases of a backup share."""

@@ -1,0 +1,1 @@
+"""Back up each store on its own machine (`--part`), and finalize the result (`seal`)."""

@@ -1,0 +1,327 @@
+"""Takes one store's part of a backup that several machines take together.
+
+1. pin      the store
+2. join     the backup: its name and settings are those of all parts
+3. elect    with what the other parts have recorded (`bkctl.backup.parts.replica_selection`)
+4. run      the ranges of regions whose replica here counts; what earlier runs finished stays
+5. tell     what is left to others
+
+Nothing is published: `bkctl.backup.parts.seal` does that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from msgspec import Struct, structs
+
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout, pause_for
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, LivingCluster, end_locks
+from bkctl.backup.finalize.br_schemas import is_for_tables
+from bkctl.backup.finalize.resume import whole_of_records
+from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.backup.model.key_coverage import Cover, cover_of, since_base
+from bkctl.backup.model.range_progress import finished_span, left_of, whole_of
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.parts.parts_dir import PartsFolder, records_of
+from bkctl.backup.parts.quorum import Quorum
+from bkctl.backup.parts.register import Joining
+from bkctl.backup.parts.replica_selection import Waiting
+from bkctl.backup.parts.state import PartState
+from bkctl.backup.phases import run_plan
+from bkctl.backup.pipeline import sum_up
+from bkctl.backup.plan.build_plan import Regions, plan_regions, reads_of
+from bkctl.backup.plan.open_stores import open_request
+from bkctl.backup.plan.replica_checks import chosen_notes
+from bkctl.backup.plan.tidb_safe_point import refuse_collected
+from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.errors import CancelledError, UsageError
+from bkctl.process.events import Listener
+from bkctl.process.folders import refuse_work_dir_in
+from bkctl.regions.plan import BackupRange, Plan
+from bkctl.repository.backup_dir.checkpoint import FinishedRange
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet
+from bkctl.storage.base import Storage
+from bkctl.storage.counted import counted_storage
+from bkctl.store.datadir.raft_log_mode import RaftLogMode
+
+_LOCK_PAUSE = 10.0
+_MOST_FREED = 5
+_FREED_PAUSE = 2.0
+
+
+class PartOutcome(Struct, frozen=True):
+    """What came of a part: the report of its own ranges, and what is left, for people.
+
+    `is_elected` is whether of all regions of the store it is known, for good, which replica counts.
+    `is_freed` says that the cluster has resolved the locks of ranges that failed on them.
+    """
+
+    report: Report
+    left: tuple[str, ...]
+    is_elected: bool
+    is_freed: bool = False
+
+
+def take_part(
+    request: BackupRequest,
+    listener: Listener,
+    is_cancelled: Callable[[], bool] = lambda: False,
+    notify: Callable[[str], None] = lambda message: None,
+    timeout: Timeout | None = None,
+) -> PartOutcome:
+    """Take a store's part of the backup that `request` describes, with its `jobs` workers.
+
+    With `timeout`, wait for the states of others; with `request.wait_locks`, ranges that fail on
+    locks are tried again from the store as it is then; with `request.cluster`, once it has resolved
+    them. Raises what `take_backup` raises.
+    """
+    check_request(request)
+    with request.gc_hold or contextlib.nullcontext():
+        return _take_again(request, listener, is_cancelled, notify, timeout)
+
+
+def _take_again(
+    request: BackupRequest,
+    listener: Listener,
+    is_cancelled: Callable[[], bool],
+    notify: Callable[[str], None],
+    timeout: Timeout | None,
+) -> PartOutcome:
+    """Take the part, and what failed on locks again, as far as that is asked for.
+
+    Each time the whole part is taken, not only what failed: other replicas may count by then.
+    """
+    locks, waiting = request.wait_locks, Waiting(timeout, is_cancelled)
+    cluster = request.cluster if request.resolve_locks else None
+    deadline = None if locks is None else locks.clock() + locks.seconds
+    freed = 0
+    while True:
+        outcome = _take(request, listener, is_cancelled, notify, waiting, cluster)
+        if outcome.is_freed and freed < _MOST_FREED and not is_cancelled():
+            # A store that follows others may show it later.
+            pause_for(freed * _FREED_PAUSE, locks or Timeout(0), is_cancelled)
+            freed += 1
+            continue
+        is_locked = any(error.kind == LOCKED for error in outcome.report.errors)
+        if locks is None or deadline is None or not is_locked or is_cancelled():
+            return outcome
+        if (left := deadline - locks.clock()) <= 0:
+            return outcome
+        pause_for(min(left, _LOCK_PAUSE), locks, is_cancelled)
+        if is_cancelled():
+            raise CancelledError(0)
+
+
+def check_request(request: BackupRequest) -> None:
+    """Raise UsageError for what cannot be asked of a part."""
+    if request.others:
+        raise UsageError("--part takes one store's part; give one --db, and run it for each store")
+    if not request.chooses:
+        raise UsageError(
+            "--part goes by the stores' own records of their regions; give --region-map store"
+        )
+    if request.tables is not None:
+        raise UsageError("--part takes all that the store has; leave --filter out")
+    if request.resume:
+        raise UsageError("--part goes on from where it was by itself; leave --resume out")
+    if request.source.raft_log is not RaftLogMode.COMMITTED:
+        raise UsageError(
+            "--part needs the raft log, and applies it as far as the fleet decides; leave "
+            "--raft-log out"
+        )
+    if request.store_id is not None:
+        raise UsageError("--part goes by the store's own id; leave --store-id out")
+    check_past(request.scope.end_ts, time.time() * 1000)
+
+
+def check_past(end_ts: int, now_ms: float) -> None:
+    """Raise UsageError unless nothing can be committed up to a timestamp any more."""
+    if physical_ms(end_ts) > now_ms:
+        raise UsageError(
+            f"--end-ts {end_ts} ({format_ts(end_ts)}) has not come yet by this machine's clock: "
+            "what is written until then would be missing; run --part after it"
+        )
+
+
+def _take(
+    request: BackupRequest,
+    listener: Listener,
+    is_cancelled: Callable[[], bool],
+    notify: Callable[[str], None],
+    waiting: Waiting,
+    cluster: LivingCluster | None = None,
+) -> PartOutcome:
+    begun = time.time()
+    if request.cipher is not None:
+        refuse_work_dir_in(request.storage.path, request.source.work_dir)
+    with (
+        backup_workers(request.jobs) as workers,
+        _opened(request, listener) as storage,
+        contextlib.ExitStack() as held,
+    ):
+        joining = Joining(request, storage, begun, waiting, notify, held)
+        executor = workers.electing(joining)
+        with open_request(request, executor, is_cancelled, notify) as stores:
+            part = joining.joined(stores.ident.api_version)
+            store_id, parts_folder = part.state.store_id, part.folder
+            quorum = part.quorum
+            job = Job(
+                request,
+                part.scope,
+                stores,
+                store_id,
+                storage,
+                parts_folder.name,
+                part.base,
+                begun,
+                records=records_of(store_id),
+                home=quorum.home_of(store_id) if quorum.is_dead else None,
+            )
+            read = _plan(job, part.quorum, part.state)
+            claimed = Claimed(
+                parts_folder.backup_dir, _keep(parts_folder, job, read, quorum, part.state)
+            )
+            _record_unchanged(parts_folder, job, read.plan)
+            if any(left_of(read.ranges, claimed.spans(job.scope.has_plain_keys))):
+                refuse_collected(request, job.scope, stores)
+            result = run_plan(
+                job, read, claimed, RunContext(executor, listener, is_cancelled, notify)
+            )
+            freed = []
+            if cluster is not None:
+                ask = AskCluster(
+                    cluster,
+                    stores.ident.cluster_id,
+                    stores.ident.api_version,
+                    job.scope.end_ts,
+                    notify=notify,
+                    is_cancelled=is_cancelled,
+                )
+                freed = _end_locks(result, ask)
+            report = sum_up(job, read, claimed, result)
+        parts_folder.write_report(store_id, report)
+    left = tuple(_what_is_left(part.quorum, part.state))
+    return PartOutcome(report, left, part.quorum.is_elected_for(store_id), bool(freed))
+
+
+def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
+    """Have the cluster end what locked ranges wait for: those that are to be read again."""
+    locked = [failure for failure in result.failures if failure.kind == LOCKED]
+    if not locked:
+        return []
+    stays, free = end_locks(locked, ask)
+    result.failures = [each for each in result.failures if each.kind != LOCKED] + stays + free
+    return free
+
+
+@contextlib.contextmanager
+def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
+    with counted_storage(request.storage, listener.storage_used) as storage:
+        if storage.discards:
+            raise UsageError(f"{storage.url}: keeps nothing, so parts cannot meet there")
+        yield storage
+
+
+def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
+    """What this store is to read: the ranges of regions whose replica here counts."""
+    request, scope = job.request, job.scope
+    chosen = quorum.regions
+    regions = Regions(chosen.region_map, chosen.skipped, chosen)
+    whole = plan_regions(
+        regions, (scope.start_key, scope.end_key), None, is_raw=scope.has_plain_keys
+    )
+    number = quorum.number_of(state.store_id)
+    # What is presumed of transactions holds as long as the same replicas count.
+    mark = (quorum.mark,) if request.resolve_locks and quorum.is_dead else ()
+    own = Plan(
+        tuple(
+            structs.replace(brange, view=0, as_of=(*state.as_of(brange.region.id), *mark))
+            for brange in whole.ranges
+            if chosen.numbers.get(brange.region.id) == number
+            and brange.region.id not in chosen.refused
+        ),
+        (),
+        (),
+    )
+    replicas = chosen_notes(own, quorum.choices, quorum.states)
+    planned = {brange.region.id for brange in own.ranges}
+    minority = tuple(each for each in chosen.minority if each in planned)
+    if scope.kind == "incr":
+        own = since_base(own, job.base.there, job.base.unchecked, scope.has_plain_keys)
+    own, reads = reads_of(own, job)
+    cover = _own_cover(own, scope)
+    # The schemas may be in another store's part.
+    asked = (CoveredKeys(scope.window, 0),)
+    api_version = scope.api_version
+    is_plain = request.schemas is not False and request.cipher is None
+    has_schemas = is_plain and is_for_tables(scope.kind, api_version, asked)
+    return ReadPlan(
+        own, reads, cover, replicas=replicas, minority=minority, has_schemas=has_schemas
+    )
+
+
+def _own_cover(plan: Plan, scope: Scope) -> Cover:
+    # What other parts cover is theirs to say.
+    covered = cover_of(plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys).covered
+    return Cover(covered, ())
+
+
+def _keep(
+    parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: PartState
+) -> list[FinishedRange]:
+    """What need not be done again: of the same state of its replica, and whole."""
+    records: list[FinishedRange] = []
+    end = b""
+    for record in parts_folder.records(job.store_id):
+        span = finished_span(record, job.scope.has_plain_keys)
+        whole = whole_of(span, read.plan.ranges)
+        if whole is None or span[0] < end:
+            continue
+        if quorum.accepts(record, state, whole.region.id):
+            records.append(record)
+            end = span[1]
+    kept = whole_of_records(parts_folder.backup_dir, records)
+    parts_folder.keep(job.store_id, kept)
+    return kept
+
+
+def _record_unchanged(parts_folder: PartsFolder, job: Job, plan: Plan) -> None:
+    parts_folder.write_unchanged(job.store_id, map(_unchanged, plan.unchanged))
+
+
+def _unchanged(brange: BackupRange) -> FinishedRange:
+    region = brange.region
+    keys = brange.raw_start_key, brange.raw_end_key
+    return FinishedRange(region.id, region.epoch.version, *keys, (), (), brange.as_of)
+
+
+def _what_is_left(quorum: Quorum, state: PartState) -> Iterator[str]:
+    """Say what other parts have to do before the backup can be sealed."""
+    chosen, own = quorum.regions, quorum.number_of(state.store_id)
+    elsewhere: dict[int, int] = {}
+    for region in chosen.region_map.regions:
+        number = chosen.numbers.get(region.id, own)
+        if number != own and region.id not in chosen.refused:
+            elsewhere[number] = elsewhere.get(number, 0) + 1
+    for number, count in sorted(elsewhere.items()):
+        noun = "region" if count == 1 else "regions"
+        yield f"of {count:,} {noun} the replica on store {quorum.states[number].store_id} counts"
+    for store_id in quorum.behind:
+        yield f"store {store_id} has to run again: more of its log is decided now"
+    missing = quorum.missing()
+    if missing and chosen.refused:
+        stores = ", ".join(map(str, missing))
+        count = len(chosen.refused)
+        noun = "region is" if count == 1 else "regions are"
+        yield (
+            f"{count:,} {noun} not decided: fewer than a majority of voters have recorded their "
+            f"states; nothing is recorded of store {stores}"
+        )

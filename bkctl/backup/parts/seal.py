@@ -1,0 +1,429 @@
+"""Seals what the parts of a fleet have taken: checks that it is one whole, and publishes it.
+
+1. read     what all parts have recorded; no part may be at work
+2. check    one cluster, one set of settings, each state from after the window, the base
+3. choose   which replicas count, by all that is recorded; nothing may be left to be decided
+4. gather   each range from the part of the store that counts for it, as of the state that counts
+5. publish  as any backup
+
+What is amiss is said store by store, with what to run where; nothing is published then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import time
+from collections.abc import Callable, Iterator, Mapping
+
+from msgspec import Struct, field, structs
+
+from bkctl import __version__
+from bkctl.backup.dispatch.unchanged_files import UNCHANGED
+from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
+from bkctl.backup.finalize.report import errors_of, with_figures
+from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
+from bkctl.backup.model.key_coverage import Cover, cover_of, since_base
+from bkctl.backup.model.range_progress import by_view
+from bkctl.backup.parts.collect_ranges import Gathered, gather
+from bkctl.backup.parts.parts_dir import PartsFolder
+from bkctl.backup.parts.quorum import Quorum
+from bkctl.backup.parts.register import is_over
+from bkctl.backup.parts.settings import PartSettings, read_settings
+from bkctl.backup.parts.state import PartState
+from bkctl.backup.plan.build_plan import Regions, plan_regions
+from bkctl.backup.plan.replica_checks import chosen_notes
+from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
+from bkctl.codec.tso import format_ts
+from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
+from bkctl.regions.plan import BackupRange, Plan, to_raw_key
+from bkctl.regions.region_map import Skipped
+from bkctl.repository.backup_dir.recovery_point import Through
+from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
+from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
+from bkctl.repository.locking.lock import RepositoryLock, repository_lock
+from bkctl.storage.base import Storage
+from bkctl.store.datadir.store_ident import API_V1
+
+_LOCK_ADVICE = (
+    "; run that part again once the lock's transaction has ended, or take all parts for an earlier "
+    "--end-ts; of a cluster that is dead, take the stores at one place (bkctl backup --db A --db B "
+    "--resolve-locks), where it can be found out"
+)
+
+
+_NO_BASE = Base(0, "", "")
+
+
+class SealOutcome(Struct, frozen=True):
+    """What came of it: the report (`ok` once it is published), and what is to be run where."""
+
+    report: Report
+    remedies: tuple[str, ...]
+
+
+class _Complaints(Struct):
+    """What is amiss, and the remedy for each store, once."""
+
+    errors: list[RangeError] = field(default_factory=list)
+    remedies: dict[int, str] = field(default_factory=dict)
+
+    def add(self, message: str, kind: str = "other") -> None:
+        self.errors.append(RangeError(0, b"", b"", kind, message))
+
+
+def seal(
+    storage: Storage,
+    name: str,
+    *,
+    allow_gaps: bool = False,
+    notify: Callable[[str], None] = lambda message: None,
+    wait_lock: float = 0.0,
+) -> SealOutcome:
+    """Publish the backup `name` of its parts, if they make a whole one; else say what is missing.
+
+    Holds the repository's lock, and those of all parts; waits `wait_lock` seconds for each. Raises
+    UsageError where there is no backup in parts of that name, RepositoryLockedError where a run is
+    at work there, StorageError.
+    """
+    begun = time.time()
+    folder = PartsFolder(storage, name)
+    with contextlib.ExitStack() as held:
+        lock = held.enter_context(repository_lock(storage, "seal", notify=notify, wait=wait_lock))
+        settings = read_settings(folder)
+        for store_id in folder.store_ids("state", "lock"):
+            held.enter_context(folder.lock(store_id, "seal", notify, wait_lock))
+        return _Sealing(folder, settings, begun, allow_gaps).run(lock)
+
+
+class _Sealing:
+    """One attempt to seal."""
+
+    def __init__(
+        self, folder: PartsFolder, settings: PartSettings, begun: float, allow_gaps: bool
+    ) -> None:
+        self._folder, self._settings = folder, settings
+        self._begun, self._allow_gaps = begun, allow_gaps
+        self._amiss = _Complaints()
+        self._plain = False
+
+    def run(self, lock: RepositoryLock) -> SealOutcome:
+        """Check, and publish."""
+        states = self._states()
+        base = self._base(states)
+        quorum = Quorum.of(states, allow_minority=self._settings.allow_minority)
+        if not self._amiss.errors:
+            self._check_applied(quorum)
+        if not states or self._amiss.errors or base is None:
+            return self._refused(self._report())
+        self._plain = self._settings.has_plain_keys(states[0].ident.api_version)
+        plan, cover = self._plan(quorum, base)
+        gathered = gather(self._folder, quorum, plan, self._plain)
+        report = self._report(quorum, plan, cover, gathered, base)
+        self._check_done(quorum, gathered)
+        if not self._allow_gaps:
+            self._amiss.errors += errors_of(cover.uncovered)
+        if self._amiss.errors:
+            return self._refused(report)
+        return SealOutcome(self._publish(report, gathered, quorum, lock), ())
+
+    def _states(self) -> list[PartState]:
+        """All states; what is wrong with any is told."""
+        found: list[PartState] = []
+        store_ids = self._folder.store_ids("state")
+        if not store_ids:
+            self._amiss.add("no part of it has recorded anything yet")
+        for store_id in store_ids:
+            try:
+                state = self._folder.read_state(store_id)
+            except CorruptionError as e:
+                self._amiss.add(f"{e}; run that part again", "corruption")
+                self._amiss.remedies[store_id] = self._first(store_id)
+                continue
+            if state is None:
+                continue
+            if problem := self._problem(state, found):
+                self._amiss.add(f"store {store_id}: {problem}")
+                self._amiss.remedies[store_id] = self._again(state)
+            found.append(state)
+        return found
+
+    def _problem(self, state: PartState, before: list[PartState]) -> str:
+        """Why a state does not fit; empty if it does."""
+        settings = self._settings
+        if state.settings != settings.digest:
+            return "its part was taken with other options or for another window"
+        if state.ident.cluster_id != settings.cluster_id:
+            return f"it is of cluster {state.ident.cluster_id}, not {settings.cluster_id}"
+        if before and state.ident.api_version != before[0].ident.api_version:
+            return "its API version is another than that of the others"
+        # Two clocks: the machine's, and that of the storage, which may tell times by the second.
+        pinned_ms = min(state.pinned_ms, self._folder.recorded_ms(state.store_id) + 1000)
+        if not is_over(settings.end_ts, pinned_ms, is_live=state.is_live):
+            return (
+                "its part was taken before --end-ts was safely past, so that writes may be missing"
+            )
+        return ""
+
+    def _check_applied(self, quorum: Quorum) -> None:
+        for store_id in quorum.behind:
+            state = quorum.states[quorum.number_of(store_id)]
+            self._amiss.add(
+                f"store {store_id}: by what others have recorded since, more of its log counts "
+                "than its part has applied"
+            )
+            self._amiss.remedies[store_id] = self._again(state)
+
+    def _base(self, states: list[PartState]) -> Base | None:
+        """What an incremental backup builds on, if that is still what it would."""
+        settings = self._settings
+        if not settings.base:
+            return Base(settings.start_ts, "", "")
+        subject = BackupIdentity(
+            0,
+            settings.cluster_id,
+            settings.window,
+            settings.mode,
+            api_version=states[0].ident.api_version if states else API_V1,
+            key_check=str(settings.all.get(KEY_CHECK_SETTING, "")),
+        )
+        try:
+            base = find_base(self._folder.storage, subject, settings.end_ts)
+        except UsageError as e:
+            self._amiss.add(str(e))
+            return None
+        if (base.name, base.start_ts) != (settings.base, settings.start_ts):
+            self._amiss.add(
+                f"it builds on {settings.base}, but now {base.note}; take the parts again under "
+                "another --name"
+            )
+            return None
+        return base
+
+    def _plan(self, quorum: Quorum, base: Base) -> tuple[Plan, Cover]:
+        settings, chosen = self._settings, quorum.regions
+        keys = settings.window.start_key, settings.window.end_key
+        regions = Regions(chosen.region_map, chosen.skipped, chosen)
+        plan = plan_regions(regions, keys, None, is_raw=self._plain)
+        if settings.kind == "incr":
+            plan = since_base(plan, base.there, base.unchecked, self._plain)
+        cover = cover_of(plan, KeySet((settings.window,)), settings.start_ts, self._plain)
+        return plan, cover
+
+    def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
+        """Say which ranges are refused, and which are not done, and who is to do them."""
+        missing = quorum.missing()
+        for brange, why in gathered.refused:
+            message = why.message
+            if quorum.choices[brange.region.id].lacking:
+                message = (
+                    f"{quorum.choices[brange.region.id].lacking}: what is acknowledged cannot be "
+                    "known; take those stores' parts, too"
+                )
+            self._add(
+                brange.region.id, (brange.raw_start_key, brange.raw_end_key), why.kind, message
+            )
+            for store_id in missing:
+                self._amiss.remedies[store_id] = self._first(store_id)
+        names = [file.name for file in gathered.result.files]
+        if len(set(names)) < len(names):
+            self._amiss.add("two ranges name the same file; take the parts under another --name")
+        reports: dict[int, Report | None] = {}
+        for brange in gathered.left:
+            state = quorum.states[brange.view]
+            if state.store_id not in reports:
+                reports[state.store_id] = self._folder.read_report(state.store_id)
+            keys = brange.raw_start_key, brange.raw_end_key
+            kind, message = _why_not_done(reports[state.store_id], brange.region.id)
+            text = f"the replica on store {state.store_id} counts, whose part has not done it"
+            if kind == KeyIsLockedError.kind:
+                message += _LOCK_ADVICE
+            self._add(brange.region.id, keys, kind, f"{text}{message and f': {message}'}")
+            self._amiss.remedies[state.store_id] = self._again(state)
+
+    def _add(self, region_id: int, keys: tuple[bytes, bytes], kind: str, message: str) -> None:
+        self._amiss.errors.append(RangeError(region_id, *keys, kind, message))
+
+    def _again(self, state: PartState) -> str:
+        return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
+
+    def _first(self, store_id: int) -> str:
+        return run_first(store_id, self._settings.all, self._folder.storage.url, self._folder.name)
+
+    def _report(
+        self,
+        quorum: Quorum | None = None,
+        plan: Plan | None = None,
+        cover: Cover | None = None,
+        gathered: Gathered | None = None,
+        base: Base = _NO_BASE,
+    ) -> Report:
+        """The report as it would be if nothing were amiss."""
+        settings = self._settings
+        report = Report(
+            name=self._folder.name,
+            status="ok",
+            mode=settings.mode,
+            start_ts=settings.start_ts,
+            end_ts=settings.end_ts,
+            cluster_id=settings.cluster_id,
+            storage=self._folder.storage.url,
+            codec=settings.codec,
+            started_at=self._begun,
+            base=settings.base,
+            base_end_ts=base.start_ts if base.name else 0,
+            base_sha256=base.sha256,
+        )
+        if quorum is None or plan is None or cover is None or gathered is None:
+            return report
+        planned = {brange.region.id for brange in plan.ranges}
+        covered = self._covered(quorum, plan, cover)
+        report = structs.replace(
+            report,
+            ranges=RangeCounts(
+                gathered.total,
+                gathered.done,
+                gathered.total - gathered.done,
+                len(plan.skipped) + len(gathered.unchanged),
+            ),
+            covered=covered,
+            complete_through=base.through.after(covered).least(KeySet((settings.window,))),
+            uncovered=cover.uncovered,
+            replicas=chosen_notes(plan, quorum.choices, quorum.states),
+            minority=tuple(each for each in quorum.regions.minority if each in planned),
+            skipped=(*plan.skipped, *map(self._unchanged, gathered.unchanged)),
+            gaps=tuple(
+                KeyRange(
+                    to_raw_key(gap.start_key, self._plain),
+                    to_raw_key(gap.end_key, self._plain),
+                )
+                for gap in plan.gaps
+            ),
+            parts=gathered.notes,
+        )
+        return with_figures(report, gathered.result)
+
+    def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
+        """What is covered, complete through what the part says whose store counts for it."""
+        told = [(self._settings.end_ts, ALL_KEYS)]
+        wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]
+        views = by_view(wanted, len(quorum.states))
+        for state, ranges in zip(quorum.states, views, strict=True):
+            own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
+            told += self._told_by(state, own)
+        return Through.of(told).told(cover.covered)
+
+    def _told_by(self, state: PartState, own: KeySet) -> Iterator[tuple[int, KeySet]]:
+        """What a part says of its `own` keys; of what it says nothing of, nobody knows."""
+        report = self._folder.read_report(state.store_id) if own else None
+        by_time: dict[int, list[KeyRange]] = {}
+        for each in (report and report.covered) or ():
+            through = self._settings.end_ts if each.through is None else each.through
+            by_time.setdefault(through, []).append(each.keys)
+        for through, ranges in by_time.items():
+            yield through, own & KeySet.of(ranges)
+        yield 0, own - KeySet.of(keys for ranges in by_time.values() for keys in ranges)
+
+    def _unchanged(self, brange: BackupRange) -> Skipped:
+        return Skipped(brange.region.id, f"{UNCHANGED} {format_ts(self._settings.start_ts)}")
+
+    def _refused(self, report: Report) -> SealOutcome:
+        status = "partial" if report.ranges.done else "failed"
+        report = structs.replace(
+            report,
+            status=status,
+            errors=tuple(self._amiss.errors),
+            seconds=round(time.time() - self._begun, 3),
+        )
+        remedies = self._amiss.remedies
+        return SealOutcome(report, tuple(remedies[store_id] for store_id in sorted(remedies)))
+
+    def _publish(
+        self, report: Report, gathered: Gathered, quorum: Quorum, lock: RepositoryLock
+    ) -> Report:
+        settings, files = self._settings, tuple(gathered.result.files)
+        window, family = settings.window, settings.family
+        raw_ranges = (RawRange(window.start_key, window.end_key, family),) if family else ()
+        meta = BackupMeta(
+            cluster_id=settings.cluster_id,
+            cluster_version="",
+            files=files,
+            start_version=settings.start_ts,
+            end_version=settings.end_ts,
+            is_raw_kv=settings.mode == "raw",
+            is_txn_kv=settings.mode == "txn",
+            raw_ranges=raw_ranges,
+            api_version=quorum.states[0].ident.api_version,
+            backup_size=sum(file.size for file in files),
+            br_version=f"bkctl {__version__}",
+        )
+
+        def check() -> None:
+            lock.check()
+            if self._folder.store_ids("state") != [state.store_id for state in quorum.states]:
+                raise StorageError(
+                    f"{self._folder.backup_dir.where}: another store has taken part meanwhile; "
+                    "nothing is published, seal it again"
+                )
+
+        asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
+        if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
+            meta, notes = with_schemas(self._folder.backup_dir, meta, report.covered or ())
+            report = structs.replace(report, notes=(*report.notes, *notes))
+        report = self._folder.backup_dir.publish(meta, report, check)
+        with contextlib.suppress(StorageError):  # the backup counts already
+            self._folder.clear(file.name for file in files)
+        return report
+
+
+def _why_not_done(report: Report | None, region_id: int) -> tuple[str, str]:
+    """What a part's last run said of a region: an error's kind and text."""
+    for error in report.errors if report is not None else ():
+        if error.region_id == region_id and error.kind in KINDS:
+            return error.kind, error.message
+    return "other", ""
+
+
+_PLACE = "PATH"
+
+
+def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _PLACE) -> str:
+    """The command line that takes a part of the backup that was begun with `settings`."""
+    words = ["--db", db, "--region-map", "store", "--storage", url, "--name", name]
+    if settings.get("base"):
+        words.append("--incremental")
+    elif settings.get("start_ts"):
+        words += ["--start-ts", str(settings["start_ts"])]
+    words += ["--end-ts", str(settings.get("end_ts"))]
+    for option, setting in (("--start-key", "start_key"), ("--end-key", "end_key")):
+        words += [option, str(settings[setting])] if settings.get(setting) else []
+    if settings.get("mode") == "raw":
+        words += ["--raw", "--cf", str(settings.get("cf"))]
+    if (codec := settings.get("compression", "zstd")) != "zstd":
+        words += ["--compression", str(codec)]
+    if settings.get("compression_level") is not None:
+        words += ["--compression-level", str(settings["compression_level"])]
+    if (size := settings.get("sst_max_size")) != DEFAULT_SST_MAX_SIZE:
+        words += ["--sst-max-size", str(size)]
+    if settings.get("recovery"):
+        words += ["--recovery", str(settings["recovery"])]
+    if settings.get("allow-minority"):
+        words.append("--allow-minority")
+    if settings.get("schemas") is False:
+        words.append("--no-schemas")
+    if settings.get("crypter.method"):
+        words += ["--crypter.method", str(settings["crypter.method"]), "--crypter.key-file", "FILE"]
+    return f"bkctl backup --part {shlex.join(words)}"
+
+
+def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
+    """What to run for a store whose part is known."""
+    command = command_of(settings, url, name, state.db or _PLACE)
+    return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"
+
+
+def run_first(store_id: int, settings: Mapping[str, object], url: str, name: str) -> str:
+    """What to run for a store of which nothing is recorded."""
+    return f"on the machine of store {store_id}: {command_of(settings, url, name)}"

@@ -1,0 +1,301 @@
+"""Runs a plan on the workers, what was finished before left out, and once more where locks were."""
+
+from __future__ import annotations
+
+import contextlib
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, structs
+from msgspec.structs import replace
+
+from bkctl.backup.dispatch.coalesce_ranges import join, members_of
+from bkctl.backup.dispatch.dispatcher import DEFAULT_BATCH_SIZE, BackupRun, FairShares, RunResult
+from bkctl.backup.dispatch.lock_retry import Again, wait_for_locks
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
+from bkctl.backup.dispatch.split_ranges import Sizes, balance
+from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
+from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.backup.model.range_progress import Span, by_view, keys_span, left_of, span_of
+from bkctl.backup.plan.build_plan import plan_reads
+from bkctl.backup.plan.damaged_store import SUFFIX, give_up, hide
+from bkctl.backup.plan.open_stores import Opened, open_request
+from bkctl.backup.plan.replan import plan_and_check, wanted_by
+from bkctl.backup.plan.tidb_safe_point import refuse_collected
+from bkctl.backup.worker.messages import BackupTask
+from bkctl.cluster.regions import ClusterRegions
+from bkctl.cluster.stores import Stores
+from bkctl.errors import UsageError
+from bkctl.process.files.trees import remove_folder
+from bkctl.process.folders import PrivateFolder
+from bkctl.process.shortage import cores
+from bkctl.regions.check import EPOCH_NOT_MATCH
+from bkctl.regions.plan import BackupRange
+from bkctl.storage.limit import RateLimit
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.storage.base import Storage
+
+
+def run_plan(
+    job: Job,
+    read: ReadPlan,
+    claimed: Claimed,
+    context: RunContext,
+    specify: Callable[[BackupTask], BackupTask] = lambda task: task,
+) -> RunResult:
+    """Back up what is left of the plan; errors of single ranges are in the result.
+
+    `specify` may make more of the task that workers are given. The workers end with it.
+    """
+    request, scope = job.request, job.scope
+    job.stores.rest()
+    with staging_folder(job.storage, job.staging_name, request.source.work_dir) as staging:
+        task = specify(_task(job, read, staging))
+        left = left_of(read.ranges, claimed.spans(scope.has_plain_keys))
+        ranges = _balanced(left, read, job, context)
+        lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
+        if lost:
+            task = replace(task, hidden=hide(lost, scope, job.stores.first))
+        task = _decide(job, task, ranges, job.stores, context, lost)
+        result = _run(job, task, ranges, context, _sizes_in(read))
+        result = _pass_locks(result, job, _Again(job, task, context, lost), context)
+        if request.source.salvages and job.name.endswith(SUFFIX):
+            again = partial(_run, job, task, context=context)
+            result = give_up(result, again, with_locked=request.resolve_locks)
+        context.executor.dismiss()
+    result.failures += read.refused
+    return result
+
+
+def _pass_locks(result: RunResult, job: Job, again: Again, context: RunContext) -> RunResult:
+    """Go on with what failed on locks: have the cluster end them, and wait, as far as asked for."""
+    request, ident = job.request, job.stores.ident
+    if job.is_part:
+        return result  # it is taken again as a whole
+
+    def resolved(result: RunResult) -> RunResult:
+        if request.cluster is None or not request.resolve_locks:
+            return result
+        ask = AskCluster(
+            request.cluster,
+            ident.cluster_id,
+            ident.api_version,
+            job.scope.end_ts,
+            notify=context.notify,
+            is_cancelled=context.is_cancelled,
+        )
+        return resolve_locks(result, ask, again, context.is_cancelled)
+
+    result = resolved(result)
+    if request.wait_locks is None:
+        return result
+    return wait_for_locks(
+        result, request.wait_locks, lambda ranges: resolved(again(ranges)), context.is_cancelled
+    )
+
+
+@contextlib.contextmanager
+def staging_folder(storage: Storage, name: str, work_dir: Path | None) -> Iterator[Path]:
+    """Where files are made: beside their destination, or in a folder of our own."""
+    given = storage.staging_dir(name)
+    if given is None:
+        with PrivateFolder("bkctl-staging-", work_dir) as folder:
+            yield folder
+        return
+    try:
+        yield given
+    finally:
+        remove_folder(given)
+
+
+def _task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
+    request, scope, stores = job.request, job.scope, job.stores
+    storage = request.storage
+    if request.rate_limit is not None:
+        limit = RateLimit(request.rate_limit, stores.first.db_dir.parent / "rate-limit")
+        storage = replace(storage, rate_limit=limit)
+    return BackupTask(
+        views=tuple(each.view for each in read.reads),
+        start_ts=scope.start_ts,
+        end_ts=scope.end_ts,
+        is_raw=scope.is_raw,
+        family=scope.family,
+        compression=request.compression,
+        sst_max_size=request.sst_max_size,
+        storage=storage,
+        name=job.name,
+        staging=staging,
+        decides_locks=request.resolve_locks,
+        cipher=request.cipher,
+        api_version=stores.ident.api_version,
+        staging_cipher=_staging_cipher(job),
+        records=job.records,
+        by_table=read.has_schemas,
+        base=job.base.chain if any(brange.is_compared for brange in read.plan.ranges) else (),
+        has_free_core=request.jobs < cores(),
+    )
+
+
+def _decide(
+    job: Job,
+    task: BackupTask,
+    ranges: Sequence[BackupRange],
+    stores: Stores,
+    context: RunContext,
+    lost: Sequence[Span] = (),
+) -> BackupTask:
+    """The task with all that is needed to decide locks, if they are to be.
+
+    Of transactions whose primary is `lost`, nothing can be concluded from its having no record.
+    """
+    if not job.request.resolve_locks or job.scope.is_raw:
+        return task
+    home = job.home
+    if home is None and stores.is_final:
+        home = stores.regions
+    routes = (
+        None if home is None else list(left_of(_routes(home, job.request.allow_minority), lost))
+    )
+    return context.executor.route_locks(task, ranges, stores, routes)
+
+
+def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
+    """Where the keys of all regions count, be they asked for or not.
+
+    What a minority has counts where it is to: nobody will ever know more of its transactions.
+    """
+    lacking = {*chosen.refused, *(() if allow_minority else chosen.minority)}
+    numbers = chosen.numbers
+    return [
+        BackupRange(region, region.start_key, region.end_key, is_raw=False, view=numbers[region.id])
+        for region in chosen.region_map.regions
+        if region.id in numbers and region.id not in lacking
+    ]
+
+
+def _staging_cipher(job: Job) -> Cipher | None:
+    """What waiting files are encrypted with, for nothing of an encrypted store is plain on a disk.
+
+    None where they are to be stored as they are made, and where they wait is where they are stored.
+    """
+    request = job.request
+    is_encrypted = any(source.is_encrypted for source in job.stores.sources)
+    if not is_encrypted or request.cipher or job.storage.staging_dir(job.staging_name):
+        return None
+    from bkctl.codec.cipher import random_cipher
+
+    return random_cipher()
+
+
+def _run(
+    job: Job,
+    task: BackupTask,
+    ranges: Sequence[BackupRange],
+    context: RunContext,
+    size_of: Callable[[BackupRange], int] | None = None,
+) -> RunResult:
+    batch_size = job.request.batch_size
+    jobs = context.executor.staff(len(ranges))
+    known = [brange.region.approximate_keys for brange in ranges]
+    keys = None if None in known or not known else sum(count or 0 for count in known)
+    context.listener.started(sum(len(members_of(brange)) for brange in ranges), keys, jobs)
+    try:
+        return BackupRun(
+            context.executor,
+            task,
+            FairShares(ranges, context.executor, None if batch_size else size_of),
+            context.listener,
+            batch_size=batch_size or DEFAULT_BATCH_SIZE,
+            is_cancelled=context.is_cancelled,
+        ).run()
+    finally:
+        context.listener.finished()
+
+
+def _sizes_in(read: ReadPlan) -> Callable[[BackupRange], int]:
+    """What tells about how many bytes a range has in the store that it is read from."""
+    sizes = [Sizes(each.files, each.blobs) for each in read.reads]
+    return lambda brange: sizes[brange.view].of(brange)
+
+
+class _Again(Struct, frozen=True):
+    """Backs up ranges once more, from the store as it is then; see `_decide` for what is `lost`."""
+
+    job: Job
+    task: BackupTask
+    context: RunContext
+    lost: Sequence[Span] = ()
+
+    def __call__(self, ranges: list[BackupRange]) -> RunResult:
+        job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
+        with Opened(partial(open_request, job.request, executor, cancelled)) as opened:
+            try:
+                refuse_collected(job.request, job.scope, opened.stores)
+            except UsageError as e:
+                # It came so far while locks were waited for.
+                return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
+            found = plan_and_check(
+                opened, wanted_by(job.request, job.scope, job.store_id, cancelled)
+            )
+            job = replace(job, stores=opened.stores, reads_all=True)
+            read = plan_reads(job, found, executor.find_changes)
+            split = [(brange, pieces_of(brange, read.ranges)) for brange in ranges]
+            views = tuple(each.view for each in read.reads)
+            parts = [part for _, own in split for part in own]
+            task = replace(self.task, views=views)
+            task = _decide(job, task, parts, opened.stores, self.context, self.lost)
+            result = _run(job, task, parts, self.context)
+        result.failures += [_failure(brange, read.refused) for brange, own in split if not own]
+        return result
+
+
+def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailure:
+    """Why a range is no longer read."""
+    start, end = span_of(brange)
+    for why in refused:
+        first, behind = span_of(why.backup_range)
+        if first < end and start < behind:
+            return RangeFailure(brange, why.kind, why.message)
+    message = "the region changed while its locks were waited for; try again"
+    return RangeFailure(brange, EPOCH_NOT_MATCH, message)
+
+
+def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
+    """The same keys as a plan reads them now, by its `ranges`; none where it does not read all."""
+    end = brange.data_end_key
+    first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
+    parts, at = [], brange.start_key
+    for own in islice(ranges, max(0, first), None):
+        if own.data_start_key >= end or max(own.start_key, brange.start_key) != at:
+            break
+        behind = brange.end_key if end <= own.data_end_key else own.end_key
+        parts.append(structs.replace(own, start_key=at, end_key=behind, takes_all=brange.takes_all))
+        at = behind
+    return parts if parts and span_of(parts[-1])[1] == end else []
+
+
+def _balanced(
+    ranges: Iterable[BackupRange], read: ReadPlan, job: Job, context: RunContext
+) -> list[BackupRange]:
+    """The ranges store by store, large ones in parts, small neighbours joined."""
+    found: list[BackupRange] = []
+    request = job.request
+    for view, own in enumerate(by_view(ranges, len(read.reads))):
+        if job.base.contents:
+            own = list(cut_by_contents(own, job.base.contents))
+        elif job.base.sums:
+            own = cut_by_sums(own, job.base.sums)
+        reads, jobs = read.reads[view], context.executor.jobs_in(view)
+        parts = balance(own, reads.files, jobs, request.piece_size, reads.blobs)
+        if request.batch_size is None:
+            parts = join(parts, Sizes(reads.files, reads.blobs), jobs)
+        found += parts
+    return found

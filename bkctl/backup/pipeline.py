@@ -1,0 +1,433 @@
+"""Takes one backup from beginning to end.
+
+1. open     the store, pinned; the repository, locked
+2. check    the regions; where they changed meanwhile, stores are pinned again
+3. follow   the backup to go on from, which fixes the window and the name
+4. plan     the ranges to read
+5. claim    the name, or take an unfinished backup up again
+6. run      the ranges on the workers
+7. publish  or say why not
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from msgspec import structs
+
+from bkctl.backup.dispatch.dispatcher import RunResult
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.local_executor import backup_workers
+from bkctl.backup.finalize.br_schemas import with_schemas
+from bkctl.backup.finalize.recovery_point import (
+    is_clock_behind,
+    is_end_proven,
+    is_older,
+    with_states,
+)
+from bkctl.backup.finalize.report import lineages_of, make_meta, make_report, refusal_report
+from bkctl.backup.finalize.resume import (
+    BY_TABLE,
+    begun_by_table,
+    check_same_settings,
+    claim_info,
+    keep_finished,
+    settings_of,
+    was_any_put_back,
+)
+from bkctl.backup.finalize.throughput import PaceNotes
+from bkctl.backup.incremental.base_selection import (
+    BackupIdentity,
+    Base,
+    check_gc_safe_point,
+    find_base,
+    find_base_of_window,
+    find_unfinished,
+    with_reached,
+)
+from bkctl.backup.incremental.timestamp_eligibility import RAW, prove
+from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
+from bkctl.backup.model.range_progress import count_whole, span_of
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.phases import run_plan
+from bkctl.backup.plan.build_plan import CheckedPlan, plan_reads
+from bkctl.backup.plan.damaged_store import SUFFIX, lost_settings, take_losses
+from bkctl.backup.plan.open_stores import Opened, open_request
+from bkctl.backup.plan.replan import plan_and_check, wanted_by
+from bkctl.backup.plan.schema_lookup import peek_schemas
+from bkctl.backup.plan.tidb_safe_point import point_to_ask
+from bkctl.cluster.stores import Stores
+from bkctl.codec.tso import format_ts
+from bkctl.errors import StorageError
+from bkctl.mvcc.entries.raw_digest import ContentHash
+from bkctl.process.events import Listener, Listeners
+from bkctl.process.folders import refuse_work_dir_in
+from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.key_set import Content, KeyRange
+from bkctl.repository.backupmeta.names import default_backup_name
+from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
+from bkctl.repository.read.table_key_ranges import keys_to_back_up
+from bkctl.storage.base import Storage
+from bkctl.storage.counted import counted_storage
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+
+_CLOCK_IS_BEHIND = (
+    "the store was written to after this machine's now: one of the clocks is wrong, and garbage "
+    "collection may have taken versions as of the end, so the backup counts for nothing complete; "
+    "set the clock, or give --pd or --gc-safe-point"
+)
+_HOLDING = "--pd with --gc-ttl 25h holds it back from one night to the next"
+
+
+def take_backup(
+    request: BackupRequest,
+    listener: Listener,
+    is_cancelled: Callable[[], bool] = lambda: False,
+    executor: Executor | None = None,
+    notify: Callable[[str], None] = lambda message: None,
+) -> Report:
+    """Take the backup with the workers of `executor`, and publish it if every range succeeded.
+
+    Holds the store's lock in the repository meanwhile. The workers end with it.
+
+    The report's status tells the outcome: `ok` (published), `partial` or `failed` (nothing
+    published; the errors are in the report) or `cancelled`. Where damage is to be passed over, a
+    `partial` one may be published, too (`is_published`), without the keys that are `lost`. A
+    request of which keys are not covered fails before anything is started, unless it allows for
+    that. Raises UsageError, SourceError, RegionMapError before anything is started,
+    RepositoryLockedError where another run is backing up this store or has the whole repository,
+    StorageError where the destination fails. `notify` is told what concerns the lock.
+    """
+    if executor is None:
+        with backup_workers(request.jobs) as own:
+            return take_backup(request, listener, is_cancelled, own, notify)
+    notes = PaceNotes()
+    context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
+    begun = time.time()
+    if request.cipher is not None:
+        refuse_work_dir_in(request.storage.path, request.source.work_dir)
+    with (
+        Opened(partial(open_request, request, executor, is_cancelled, notify)) as opened,
+        _open_repository(request, opened.stores, context) as (storage, lock),
+        request.gc_hold or contextlib.nullcontext(),
+    ):
+        ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
+        meant = _with_named_keys(request, opened, store_id, context)
+        scope = meant.checked_of(ident.api_version, opened.stores.path)
+        found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
+        # What is proven of the stores is to be true of them as they are read.
+        job = _follow(request, scope, opened.stores, storage, begun, notify)
+        if request.tables is not None:
+            job = structs.replace(job, scope=_limited(job, found, context))
+        found, lost = take_losses(job, found, is_cancelled)
+        read = plan_reads(job, found, executor.find_changes, lost)
+        if read.lost and not job.name.endswith(SUFFIX):
+            job = structs.replace(job, name=job.name + SUFFIX)
+        if read.cover.uncovered and not request.allow_gaps:
+            return refusal_report(job, read)
+        if read.refused and read.ranges:
+            notify(_foretold(read))
+        read, claimed = _claim(job, with_states(job, read), notify)
+        result = run_plan(job, read, claimed, context)
+        if is_clock_behind(job, result.newest_ts):
+            notify(_CLOCK_IS_BEHIND)
+        elif not (job.base.name or is_end_proven(job, result.newest_ts)):
+            subject = subject_of(request, job.scope, job.stores.ident.cluster_id, job.store_id)
+            job = structs.replace(job, base=with_reached(storage, subject, job.base))
+        report = structs.replace(sum_up(job, read, claimed, result), pace=notes.pace)
+        return _publish(job, read, claimed, result, report, lock)
+
+
+def _foretold(read: ReadPlan) -> str:
+    """What is known to fail before hours of reading."""
+    first = read.refused[0]
+    more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
+    return (
+        f"region {first.backup_range.region.id} cannot be backed up{more}, so nothing will be "
+        f"published: {first.message}. The others are read now, for --resume to go on from"
+    )
+
+
+def _limited(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
+    """The scope, limited to the keys of the tables that are asked for."""
+    request = job.request
+    assert request.tables is not None
+    with peek_schemas(
+        job.stores,
+        found.regions,
+        job.scope.end_ts,
+        context.executor,
+        work_dir=request.source.work_dir,
+        resolves_locks=request.resolve_locks,
+        is_cancelled=context.is_cancelled,
+    ) as schemas:
+        keys = keys_to_back_up(schemas, request.tables)
+    # The backup is none of all keys, for whoever looks for such.
+    window = keys.ranges[0].start_key, keys.ranges[-1].end_key
+    return structs.replace(job.scope, keys=keys, start_key=window[0], end_key=window[1])
+
+
+@contextlib.contextmanager
+def _open_repository(
+    request: BackupRequest, stores: Stores, context: RunContext
+) -> Iterator[tuple[Storage, RepositoryLock]]:
+    of = of_store(stores.ident.cluster_id, _store_id(request, stores))
+    with (
+        counted_storage(request.storage, context.listener.storage_used) as storage,
+        repository_lock(
+            storage,
+            "backup",
+            notify=context.notify,
+            of=of,
+            wait=request.wait_lock,
+            is_cancelled=context.is_cancelled,
+        ) as lock,
+    ):
+        yield storage, lock
+
+
+def _store_id(request: BackupRequest, stores: Stores) -> int:
+    return stores.ident.store_id if request.store_id is None else request.store_id
+
+
+def _follow(
+    request: BackupRequest,
+    scope: Scope,
+    stores: Stores,
+    storage: Storage,
+    begun: float,
+    notify: Callable[[str], None],
+) -> Job:
+    """Fix the window and the name, where those are to be found in the repository."""
+    store_id = _store_id(request, stores)
+    subject = subject_of(request, scope, stores.ident.cluster_id, store_id)
+    base = find_start(request, scope, subject, storage, notify)
+    if is_older(stores, base):
+        notify(
+            f"{stores.path} has fewer writes than the newest backup was taken of: it is an older "
+            "copy, or was made anew; what it lacks stays in the backups before, which latest means"
+        )
+    scope = structs.replace(scope, start_ts=base.start_ts)
+    name, resumes = request.name, request.resume
+    if request.resume_newest:
+        unfinished = find_unfinished(storage, subject, scope.start_ts, name)
+        if unfinished is not None:
+            name = unfinished.name
+            scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
+        resumes = bool(name)
+    stored_point = point_to_ask(request, scope, stores)
+    doubt = keep_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    if base.name and not scope.has_plain_keys:
+        proof = RAW if scope.is_raw else prove(base, stores, doubt)
+        base = structs.replace(base, whole=proof.keys, doubt=proof.doubt)
+    name = name or default_backup_name(scope.end_ts, scope.kind)
+    return Job(
+        request,
+        scope,
+        stores,
+        store_id,
+        storage,
+        name,
+        base,
+        begun,
+        resumes=resumes,
+        reads_all=request.read_all,
+        knows_gc=any((request.gc_safe_point, request.gc_hold, stored_point)),
+    )
+
+
+def subject_of(
+    request: BackupRequest, scope: Scope, cluster_id: int, store_id: int
+) -> BackupIdentity:
+    """Of which data the backup is; `store_id` is 0 for more than one store's."""
+    cf = scope.family if scope.is_raw else ""
+    key_check = request.cipher.check_value if request.cipher else ""
+    return BackupIdentity(
+        store_id, cluster_id, scope.window, scope.mode, cf, scope.api_version, key_check
+    )
+
+
+def find_start(
+    request: BackupRequest,
+    scope: Scope,
+    subject: BackupIdentity,
+    storage: Storage,
+    notify: Callable[[str], None] = lambda message: None,
+) -> Base:
+    """What the backup builds on, and so where it begins; `notify` is told if it is nothing."""
+    if not request.incremental:
+        return _base_of_window(request, scope.start_ts, subject, storage, notify)
+    nothing = None
+    if scope.has_plain_keys:
+        nothing = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
+    return find_base(storage, subject, scope.end_ts, request.full_every, nothing)
+
+
+def _base_of_window(
+    request: BackupRequest,
+    start_ts: int,
+    subject: BackupIdentity,
+    storage: Storage,
+    notify: Callable[[str], None],
+) -> Base:
+    """The base of a window that was given by hand."""
+    if not start_ts:
+        return Base(0, "", "")
+    base = find_base_of_window(storage, subject, start_ts, by_clock=request.start_by_clock)
+    if not base.name:
+        notify(
+            f"no complete backup of this data ends at --start-ts {start_ts} "
+            f"({format_ts(start_ts)}): nothing can be restored from this one alone; --incremental "
+            "finds where the newest ends"
+        )
+    return base
+
+
+def keep_from_gc(
+    request: BackupRequest,
+    scope: Scope,
+    cluster_id: int,
+    base: Base,
+    stored_point: int | None = None,
+) -> str:
+    """Hold collection back, if that is asked for; why it may have taken what changed since a base.
+
+    To be called once the window is fixed and the store is pinned. `stored_point` is the safe
+    point that the store itself tells, where nobody else is asked. Raises UsageError where it has
+    taken what nothing else tells of.
+    """
+    if scope.has_plain_keys:
+        return ""  # pairs without versions are not collected
+    may_compare = bool(base.name)
+    start_ts = scope.start_ts
+    point = stored_point if request.gc_safe_point is None else request.gc_safe_point
+    is_passed = point is not None and point > start_ts
+    if point is not None:
+        check_gc_safe_point(point, 0 if may_compare else start_ts, scope.end_ts)
+    if request.gc_hold is not None and not request.gc_hold.begin(
+        cluster_id, start_ts, scope.end_ts, may_compare=may_compare
+    ):
+        is_passed = True
+    if is_passed:
+        return f"garbage collection has passed its end ({_HOLDING})"
+    if point is None and request.gc_hold is None:
+        return f"garbage collection may have passed its end ({_HOLDING})"
+    return ""
+
+
+def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[ReadPlan, Claimed]:
+    """Claim the backup's name, or take up an unfinished backup, cut by tables or not as it is."""
+    request = job.request
+    backup_dir = BackupDir(job.storage, job.name)
+    if job.resumes:
+        read = structs.replace(read, has_schemas=begun_by_table(backup_dir, request.schemas))
+    settings = settings_of(
+        request, job.scope, job.stores.ident.cluster_id, job.store_id, job.base.name
+    )
+    if read.has_schemas:
+        settings[BY_TABLE] = True
+    if read.lost:
+        settings |= lost_settings(read.lost)
+    if not job.resumes:
+        lineages = lineages_of(job)
+        backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
+        return read, Claimed(backup_dir, [], lineages)
+    check_same_settings(backup_dir, settings)
+    is_other = was_any_put_back(backup_dir.read_claim(), job.stores)
+    if is_other:
+        notify(
+            f"{job.stores.path} was put back to an older copy since {job.name} was begun, so all "
+            "of it is read anew"
+        )
+    finished = keep_finished(
+        job.storage,
+        backup_dir,
+        () if is_other else read.plan.ranges,
+        job.scope.has_plain_keys,
+        replica_statuses=job.stores.replica_statuses,
+        written_at=max(source.written_at for source in job.stores.sources),
+    )
+    return read, Claimed(backup_dir, finished, () if finished else lineages_of(job))
+
+
+def sum_up(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
+    """The report of a run and those before it; what those finished is added to `result`."""
+    ranges, done = read.plan.ranges, claimed.spans(job.scope.has_plain_keys)
+    for record in claimed.finished:
+        result.files += record.files
+        result.decided_locks += record.decided_locks
+        if record.takes_all or any(not file.start_version for file in record.files):
+            result.in_full.append(KeyRange(record.start_key, record.end_key))
+        if record.content:
+            keys = KeyRange(record.start_key, record.end_key)
+            result.contents.append(Content(keys, record.content))
+        if record.is_unchanged:
+            result.unchanged.append(KeyRange(record.start_key, record.end_key))
+    # Of the plan's ranges, which may have been done in parts.
+    resumed = count_whole(ranges, done)
+    result.done = count_whole(ranges, [*done, *map(span_of, result.done_ranges)])
+    newest = (record.newest_ts for record in claimed.finished)
+    result.newest_ts = max((result.newest_ts, *newest))
+    return make_report(job, read, result, resumed)
+
+
+def _publish(
+    job: Job,
+    read: ReadPlan,
+    claimed: Claimed,
+    result: RunResult,
+    report: Report,
+    lock: RepositoryLock,
+) -> Report:
+    """Publish what every range succeeded of; otherwise leave only the report of why not."""
+    is_partial = bool(report.lost) and not (result.failures or result.cancelled)
+    if report.status != "ok" and not is_partial:
+        claimed.backup_dir.write_report(report)
+        return report
+    meta, request = make_meta(job, result, is_partial=is_partial), job.request
+    if read.has_schemas and not job.storage.discards:
+        meta, notes = with_schemas(
+            claimed.backup_dir,
+            meta,
+            report.covered or (),
+            request.cipher,
+            required=bool(request.schemas),
+            wanted=request.tables,
+        )
+        report = structs.replace(report, notes=(*report.notes, *notes))
+    report = structs.replace(report, lineages=claimed.lineages)
+    report = claimed.backup_dir.publish(meta, report, lock.check)
+    if request.gc_hold is not None:
+        request.gc_hold.move_on()
+    with contextlib.suppress(StorageError):  # the backup counts already
+        remove_checkpoints(job.storage, job.name)
+        if result.has_losses:
+            claimed.backup_dir.remove_unnamed({file.name for file in result.files})
+    return report
+
+
+def _with_named_keys(
+    request: BackupRequest, opened: Opened, store_id: int, context: RunContext
+) -> Scope:
+    """The scope with the keys that names of tables mean; raises as `peek_schemas` does."""
+    if request.read_window is None:
+        return request.scope
+    scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
+    found = plan_and_check(opened, wanted_by(request, scope, store_id, context.is_cancelled))
+    with peek_schemas(
+        opened.stores,
+        found.regions,
+        scope.end_ts,
+        context.executor,
+        work_dir=request.source.work_dir,
+        resolves_locks=request.resolve_locks,
+        is_cancelled=context.is_cancelled,
+    ) as schemas:
+        start, end = request.read_window(schemas)
+    return structs.replace(request.scope, start_key=start, end_key=end)

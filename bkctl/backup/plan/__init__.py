@@ -1,0 +1,1 @@
+"""Turn Regions into the key ranges to back up."""

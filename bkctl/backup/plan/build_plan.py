@@ -1,0 +1,251 @@
+"""Plans what a backup reads: the ranges, in which view, and the files of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct, structs
+
+from bkctl.backup.dispatch.range_failure import RangeFailure
+from bkctl.backup.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
+from bkctl.backup.model.context import Job, ReadPlan, StoreReads
+from bkctl.backup.model.key_coverage import cover_of, limited_to, since_base, told_apart, without
+from bkctl.backup.model.range_progress import by_view
+from bkctl.backup.plan.replica_checks import chosen_notes, find_troubles, replica_notes
+from bkctl.backup.worker.messages import StoreSnapshotRef
+from bkctl.codec.memcomparable import encode
+from bkctl.errors import UsageError
+from bkctl.regions.check import Mismatch, find_mismatches
+from bkctl.regions.plan import BackupRange, Plan, make_plan
+from bkctl.repository.backupmeta.key_set import CoveredKeys, KeySet, UncoveredKeys
+from bkctl.store.datadir.column_families import BLOB_FAMILY
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.tablecodec import META, META_END
+
+if TYPE_CHECKING:
+    from bkctl.cluster.open_store import OpenStore
+    from bkctl.cluster.regions import ClusterRegions
+    from bkctl.cluster.stores import Stores
+    from bkctl.regions.region_map import Origin, RegionMap, Skipped
+    from bkctl.store.format.manifest import LiveFile
+
+
+class Regions(Struct, frozen=True):
+    """Where the regions of a plan come from: a map, or what was chosen among the stores."""
+
+    region_map: RegionMap
+    skipped: tuple[Skipped, ...]
+    chosen: ClusterRegions | None = None
+
+
+class CheckedPlan(Struct, frozen=True):
+    """A plan, and what of it the stores are not to be read for.
+
+    `notes` say how often it was made again, and by whose word.
+    """
+
+    regions: Regions
+    plan: Plan
+    refused: tuple[Mismatch, ...]
+    notes: tuple[str, ...] = ()
+
+
+def plan_regions(
+    regions: Regions, window: tuple[bytes, bytes], store_id: int | None, *, is_raw: bool
+) -> Plan:
+    """The plan for a window of raw user keys; each range has the number of its store."""
+    chosen = regions.chosen
+    plan = make_plan(None if chosen else store_id, *window, regions.region_map, is_raw)
+    ranges: Iterable[BackupRange] = plan.ranges
+    if chosen is not None:
+        ranges = (
+            structs.replace(brange, view=chosen.numbers.get(brange.region.id, 0))
+            for brange in ranges
+        )
+    return structs.replace(plan, ranges=tuple(ranges), skipped=(*regions.skipped, *plan.skipped))
+
+
+def plan_reads(
+    job: Job,
+    found: CheckedPlan,
+    find: FindChanges = find_changes_here,
+    lost: Sequence[UncoveredKeys] = (),
+) -> ReadPlan:
+    """What to read of a plan: incrementally, only what `find` says can have changed since `base`.
+
+    Ranges that the stores are not to be read for are refused: they are failures from the start.
+    Of keys that are `lost` no records are read, and of regions that are, nothing at all.
+    """
+    scope, stores, base = job.scope, job.stores, job.base
+    regions, plan = found.regions, found.plan
+    refused = tuple(RangeFailure(m.backup_range, m.kind, m.message) for m in found.refused)
+    notes = [*_notes(regions.region_map.origin, stores.first), *found.notes]
+    chosen = regions.chosen
+    if stores.choices is not None and chosen is not None:
+        replicas = chosen_notes(plan, stores.choices, stores.sources)
+    else:
+        replicas = replica_notes(plan, stores.replica_statuses, job.store_id or None)
+    planned = {brange.region.id for brange in plan.ranges}
+    minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
+    if scope.compares:
+        # In full, but for what turns out to be unchanged.
+        ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
+        plan = structs.replace(plan, ranges=tuple(ranges))
+    elif base.name:
+        plan = since_base(plan, base.there, base.whole, scope.has_plain_keys)
+        if anew := sum(brange.takes_all for brange in plan.ranges):
+            notes.append(f"{anew} ranges are taken in full, as {base.name} did not cover them")
+        if compared := sum(brange.is_compared for brange in plan.ranges):
+            notes.append(f"{compared} ranges are compared with {base.name}, as {base.doubt}")
+    asked = scope.asked
+    if scope.keys is not None:
+        plan = limited_to(plan, asked, scope.has_plain_keys)
+    told = told_apart(lost, asked)
+    if unreadable := KeySet.of(each.keys for each in told if each.region_id):
+        asked -= unreadable
+        plan = limited_to(plan, asked, scope.has_plain_keys)
+    plan, reads = reads_of(plan, job, find)
+    cover = cover_of(plan, asked, scope.start_ts, scope.has_plain_keys)
+    cover = structs.replace(cover, covered=without(cover.covered, told))
+    has_schemas = find_schemas(job, reads, cover.covered)
+    return ReadPlan(
+        plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, told
+    )
+
+
+def may_have_schemas(files: Iterable[LiveFile]) -> bool:
+    """Whether files of a store can hold TiDB's schemas; nothing is read for it."""
+    start, end = (b"z" + encode(key) for key in (META, META_END))
+    return any(
+        file.family == "write" and file.largest_key >= start and file.smallest_key < end
+        for file in files
+    )
+
+
+def may_have_schemas_in(stores: Stores) -> bool:
+    """Whether any file of some stores can hold TiDB's schemas."""
+    is_v1 = stores.ident.api_version == API_V1
+    return is_v1 and may_have_schemas(
+        file for source in stores.sources for file in source.live_files()
+    )
+
+
+def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[CoveredKeys]) -> bool:
+    """Whether br is to be told of TiDB's tables: if a full backup covers all their schemas.
+
+    Raises UsageError where that was asked for, and cannot be.
+    """
+    from bkctl.backup.finalize.br_schemas import is_for_tables
+
+    request, scope = job.request, job.scope
+    # Names and structures of tables would be plain beside what is encrypted.
+    if request.schemas is False or (request.schemas is None and request.cipher):
+        return False
+    if request.storage.is_archive:
+        if request.schemas:
+            raise UsageError(
+                "--schemas: they are read out of the backup's files, which this storage-class does "
+                "not allow at once; leave one of them out"
+            )
+        return False
+    files = (file for read in reads for file in read.files)
+    is_for = is_for_tables(scope.kind, scope.api_version, covered)
+    found = is_for and may_have_schemas(files)
+    if request.schemas and not found:
+        raise UsageError(
+            "--schemas: only a full backup that covers all keys from m to n has them, and this "
+            "one does not; leave it out"
+        )
+    return found
+
+
+def reads_of(
+    plan: Plan, job: Job, find: FindChanges = find_changes_here
+) -> tuple[Plan, tuple[StoreReads, ...]]:
+    """The plan without what cannot have changed, and what is read of each store."""
+    scope, stores = job.scope, job.stores
+    families = (scope.family,) if scope.is_raw else ("write", "default")
+    is_short = scope.kind == "incr" and not job.reads_all and not scope.is_raw
+    parts: list[Plan] = []
+    reads: list[StoreReads] = []
+    for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
+        part = structs.replace(plan, ranges=tuple(own), skipped=())
+        files = [file for file in source.live_files() if file.family in families]
+        db_dir = source.db_dir
+        if is_short:
+            part, unread = without_unchanged(part, source, scope.start_ts, scope.end_ts, find)
+            left_out = set(unread)
+            files = [file for file in files if file not in left_out]
+            db_dir = source.without(unread) if unread else db_dir
+        own_id = source.ident.store_id if len(stores.sources) > 1 else job.store_id
+        parts.append(part)
+        blobs = source.blob_files if BLOB_FAMILY in families else ()
+        view = structs.replace(view_of(source, own_id), db_dir=db_dir)
+        reads.append(StoreReads(view, files, blobs))
+    return _joined(plan, parts), tuple(reads)
+
+
+def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
+    """What workers open of a store to read all of it."""
+    return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
+
+
+def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:
+    """The plan without what cannot have changed in a window of timestamps."""
+    parts = []
+    for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
+        part = structs.replace(plan, ranges=tuple(own), skipped=())
+        parts.append(without_unchanged(part, source, start_ts, end_ts)[0])
+    return _joined(plan, parts)
+
+
+def _joined(plan: Plan, parts: list[Plan]) -> Plan:
+    ranges = [brange for part in parts for brange in part.ranges]
+    unchanged = [brange for part in parts for brange in part.unchanged]
+    ranges.sort(key=lambda brange: brange.start_key)
+    unchanged.sort(key=lambda brange: brange.start_key)
+    skipped = [each for part in parts for each in part.skipped]
+    return structs.replace(
+        plan,
+        ranges=tuple(ranges),
+        skipped=(*plan.skipped, *skipped),
+        unchanged=tuple(unchanged),
+    )
+
+
+def find_refused(
+    plan: Plan, regions: Regions, stores: Stores, store_id: int | None
+) -> list[Mismatch]:
+    """The ranges that the stores are not to be read for, each once.
+
+    Their own records say something else than the map, their raft log cannot be applied, or too few
+    of a region's voters are available.
+    """
+    if regions.chosen is not None:
+        refused = regions.chosen.refused
+        return [
+            Mismatch(brange, why.kind, why.message)
+            for brange in plan.ranges
+            if (why := refused.get(brange.region.id)) is not None
+        ]
+    source = stores.first
+    found = find_troubles(plan, source.replica_statuses)
+    if regions.region_map.origin == "pd" and source.has_region_records():
+        found += find_mismatches(plan.ranges, source.region_records(), store_id)
+    first = {mismatch.backup_range.start_key: mismatch for mismatch in reversed(found)}
+    return [first[key] for key in sorted(first)]
+
+
+def _notes(origin: Origin, source: OpenStore) -> list[str]:
+    if source.is_log_ignored:
+        return [
+            "the raft log was not read (--raft-log ignore): acknowledged writes that were not "
+            "applied yet are missing"
+        ]
+    if origin != "none" or not source.has_region_records():
+        return []
+    return [
+        "without a region map, nothing tells of which regions this store has all there is: "
+        "what other stores lead, or it has not applied yet, may be missing"
+    ]

@@ -1,0 +1,108 @@
+"""Reads TiDB's schemas out of the stores before a backup is planned: for names, and for filters.
+
+The keys that tell of databases and tables are backed up like any others, as of the same moment and
+by the same workers, into a private folder that is gone once they are read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.lock_retry import LOCKED
+from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.plan.build_plan import Regions, find_refused, plan_regions, view_of
+from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, BackupTask
+from bkctl.cluster.stores import Stores
+from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, SourceError, UsageError
+from bkctl.process.events import Listener
+from bkctl.process.folders import PrivateFolder
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
+from bkctl.repository.read.backup_reader import BackupSnapshot
+from bkctl.sst.write.writer import Compression
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from bkctl.codec.cipher import Cipher
+
+_FOLDER, _NAME = "bkctl-schemas-", "schemas"
+
+
+@contextlib.contextmanager
+def peek_schemas(
+    stores: Stores,
+    regions: Regions,
+    end_ts: int,
+    executor: Executor,
+    window: tuple[bytes, bytes] = (SCHEMAS, SCHEMAS_END),
+    *,
+    work_dir: Path | None = None,
+    resolves_locks: bool = False,
+    is_cancelled: Callable[[], bool] = lambda: False,
+) -> Iterator[SchemaReader]:
+    """The schemas as of `end_ts`, within the block, as far as they are in a window of keys.
+
+    Raises SourceError where the stores have not all of them, KeyIsLockedError, CorruptionError.
+    """
+    if any(source.place for source in stores.sources):
+        raise UsageError(
+            "names of tables are read on the stores' own machine; leave --filter out, and write "
+            "keys as t100_r500"
+        )
+    store_id = stores.ident.store_id or None
+    plan = plan_regions(regions, window, store_id, is_raw=False)
+    refused = find_refused(plan, regions, stores, store_id)
+    uncovered = cover_of(plan, KeySet((KeyRange(*window),)), 0, is_raw=False).uncovered
+    if stores.ident.api_version != API_V1 or refused or uncovered:
+        reason = refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
+        raise SourceError(
+            f"{stores.path}: TiDB's schemas (keys m to n) cannot be read here: {reason}; names of "
+            "tables are not known then"
+        )
+    cipher = _cipher(stores)
+    with PrivateFolder(_FOLDER, work_dir) as folder:
+        spec = StorageSpec("local", path=str(folder / "files"))
+        task = BackupTask(
+            views=tuple(view_of(source, source.ident.store_id) for source in stores.sources),
+            start_ts=0,
+            end_ts=end_ts,
+            is_raw=False,
+            family="default",
+            compression=Compression("lz4"),
+            sst_max_size=DEFAULT_SST_MAX_SIZE,
+            storage=spec,
+            name=_NAME,
+            staging=folder,
+            decides_locks=resolves_locks,
+            cipher=cipher,
+        )
+        executor.staff(len(plan.ranges))
+        shares = FairShares(plan.ranges, executor)
+        result = BackupRun(executor, task, shares, Listener(), is_cancelled=is_cancelled).run()
+        if result.cancelled:
+            raise CancelledError(0)
+        for failure in result.failures:
+            message = f"TiDB's schemas cannot be read: {failure.message}"
+            raise KeyIsLockedError(message) if failure.kind == LOCKED else BkctlError(message)
+        with open_storage(spec) as storage:
+            yield SchemaReader(
+                BackupSnapshot(BackupDir(storage, _NAME), result.files, cipher).pairs
+            )
+
+
+def _cipher(stores: Stores) -> Cipher | None:
+    """Nothing of an encrypted store is plain on a disk."""
+    if not any(source.is_encrypted for source in stores.sources):
+        return None
+    from bkctl.codec.cipher import random_cipher
+
+    return random_cipher()

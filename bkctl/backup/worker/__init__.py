@@ -1,0 +1,1 @@
+"""Scan a key range and write its files in a worker process, for backup, merge and export."""

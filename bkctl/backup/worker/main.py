@@ -1,0 +1,374 @@
+"""A worker process's side: opens the view and the storage once, then backs up ranges as told."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec import Struct
+
+from bkctl.backup.worker.key_routes import Routes
+from bkctl.backup.worker.messages import (
+    BackupTask,
+    RangeAdvanced,
+    RangeDone,
+    RangeFailed,
+    RangeJob,
+    RangesEnded,
+    RangeStarted,
+    StorageUsed,
+)
+from bkctl.backup.worker.txn_range import Advance, BaseChain, Ranges
+from bkctl.backup.worker.uploader import Outcome, PendingFile, PendingRanges, Saver
+from bkctl.errors import BkctlError, CancelledError
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
+from bkctl.process import heartbeat
+from bkctl.process.events import PhaseSeconds
+from bkctl.process.shortage import what_failed
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.storage.base import Storage
+from bkctl.storage.metrics import Metrics
+from bkctl.storage.url import open_storage, writer_bucket
+from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
+
+_REPORT_SECONDS = 0.2
+_MAX_VIEWS = 2
+# So many small ranges, of so many seconds at most, are saved together.
+_SHARED_RANGES = 64
+
+Emit = Callable[[Any], None]
+
+
+class _Opened:
+    """The view and the storage of the task at hand; one process works on one task at a time."""
+
+    def __init__(self) -> None:
+        self._task: BackupTask | None = None
+        self._databases: dict[int, Database] = {}
+        self._storage: Storage | None = None
+        self._saver: Saver | None = None
+        self._deciding: dict[int, Database] = {}
+        self._base: BaseChain | None = None
+        self.storage_metrics = Metrics()
+
+    def get(self, task: BackupTask, view: int) -> tuple[Database, Storage, Saver]:
+        if self._task != task or not (self._storage and self._saver):
+            self.close()
+            self._storage = open_storage(task.storage, self.storage_metrics)
+            self._saver = Saver(
+                self._storage, task.name, writer_bucket(task.storage), task.staging_cipher
+            )
+            self._task, self._base = task, BaseChain(self._storage, task)
+        if view not in self._databases:
+            # Ranges come sorted by the view: others are hardly asked for again.
+            while len(self._databases) >= _MAX_VIEWS:
+                self._databases.pop(next(iter(self._databases))).close()
+            self._databases[view] = task.open_view(view)
+        return self._databases[view], self._storage, self._saver
+
+    def base(self) -> BaseChain:
+        """What ranges of the task that was got last are compared with."""
+        assert self._base is not None
+        return self._base
+
+    def decider(self, task: BackupTask) -> LockDecider | None:
+        """Who decides locks for the task that was got last."""
+        if not task.decides_locks:
+            return None
+
+        def open_stores() -> Iterator[Database]:
+            for number, view in enumerate(task.views):
+                if number not in self._deciding:
+                    self._deciding[number] = open_database(view.deciding_dir, view.source)
+                yield self._deciding[number]
+
+        if task.routes is None:
+            return LockDecider(open_stores)
+        routes = Routes.read(task.routes)
+
+        def home(raw_key: bytes) -> Database | None:
+            number = routes.view_of(raw_key)
+            return None if number is None else list(open_stores())[number]
+
+        return LockDecider(open_stores, home)
+
+    def close(self) -> None:
+        if self._saver is not None:
+            self._saver.close()
+        for database in (*self._deciding.values(), *self._databases.values()):
+            database.close()
+        self._deciding.clear()
+        self._databases.clear()
+        if self._base is not None:
+            self._base.close()
+        if self._storage is not None:
+            self._storage.close()
+        self._task = self._storage = self._saver = self._base = None
+
+
+_opened = _Opened()
+_ending: list[JobRun] = []
+"""Jobs that are scanned, and whose files are not all saved."""
+
+
+def close_opened() -> None:
+    """Let the view and the storage at hand go, for a view that is about to be removed."""
+    _opened.close()
+
+
+class _Scanned(Struct, frozen=True):
+    """A range that is scanned, and its files, which may still be on their way."""
+
+    number: int
+    brange: BackupRange
+    files: list[PendingFile]
+    decided: list[DecidedLock]
+    snapshot_seconds: float
+    scan_seconds: float
+    is_unchanged: bool = False
+    content: bytes = b""
+    newest_ts: int = 0
+
+
+def _record(
+    storage: Storage,
+    task: BackupTask,
+    scanned: Sequence[_Scanned],
+    saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
+) -> None:
+    """Write down, beside the backup's files, which of some ranges are finished: see Recorder."""
+    if storage.discards:
+        return
+    finished = [
+        FinishedRange(
+            one.brange.region.id,
+            one.brange.region.epoch.version,
+            one.brange.raw_start_key,
+            one.brange.raw_end_key,
+            files,
+            tuple(one.decided),
+            one.brange.as_of,
+            is_unchanged=one.is_unchanged,
+            content=one.content,
+            takes_all=one.brange.takes_all and not one.is_unchanged,
+            newest_ts=one.newest_ts,
+        )
+        for one, files in ((scanned[place], files) for place, files in saved)
+    ]
+    write_checkpoints(storage, task.name, finished, task.records)
+
+
+class _Saves:
+    """Tells the worker, which may wait for its parent too, that files were saved."""
+
+    def __init__(self) -> None:
+        self._pipe: tuple[int, int] | None = None
+
+    def open(self) -> None:
+        """Called in the worker: forked ones must not share a pipe."""
+        if self._pipe is None:
+            self._pipe = os.pipe()
+            for end in self._pipe:
+                os.set_blocking(end, False)
+
+    def fileno(self) -> int:
+        assert self._pipe is not None
+        return self._pipe[0]
+
+    def notify(self) -> None:
+        assert self._pipe is not None
+        with contextlib.suppress(BlockingIOError):  # full: there is enough to be seen
+            os.write(self._pipe[1], b"s")
+
+    def forget(self) -> None:
+        assert self._pipe is not None
+        with contextlib.suppress(BlockingIOError):
+            while os.read(self._pipe[0], 4096):
+                pass
+
+
+_saves = _Saves()
+
+
+class JobRun:
+    """One job in work: its ranges are scanned in turn, their files saved meanwhile.
+
+    It is also the job's rest, once all is scanned: files may still be on their way.
+    """
+
+    def __init__(self, job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
+        self.task = job.task
+        self._numbered = job.ranges
+        self._ranges = Ranges(job.task, job.ranges, _opened.base)
+        self._decided = None if job.decided is None else DecidedLocks(job.decided)
+        self._emit = emit
+        self._cancelled = cancelled
+        # Ranges that wait to be saved together, when the first of them was begun; and those saved.
+        self._scanned: list[_Scanned] = []
+        self._since = 0.0
+        self._saving: deque[tuple[list[_Scanned], PendingRanges]] = deque()
+
+    def run(self) -> None:
+        """Scan the ranges until all are or the job is cancelled."""
+        try:
+            for place in range(len(self._numbered)):
+                if self._cancelled():
+                    break
+                self._scan(place)
+        except CancelledError:
+            pass
+        self._save()
+        if self._saving:
+            _ending.append(self)
+
+    def fileno(self) -> int:
+        return _saves.fileno()
+
+    def tell(self) -> bool:
+        """Tell the ends of ranges whose files are all saved; whether that was the last."""
+        _saves.forget()
+        self.tell_saved(wait=False)
+        if self._saving:
+            return False
+        if self in _ending:
+            _ending.remove(self)
+        self._emit(StorageUsed(_opened.storage_metrics.take()))
+        return True
+
+    def wait(self) -> None:
+        """Tell the rest, once it is there."""
+        self.tell_saved(wait=True)
+        self.tell()
+
+    def _scan(self, place: int) -> None:
+        """Scan one range; its end is told once its files are saved."""
+        number, brange = self._numbered[place]
+        self._emit(RangeStarted(number))
+        begun = time.monotonic()
+        try:
+            self.task.note_at_hand(brange.view)
+            database, _, saver = _opened.get(self.task, brange.view)
+            opened = time.monotonic()
+            decided: list[DecidedLock] = []
+            decider: Decider | None = self._decided or _opened.decider(self.task)
+            advance = self._advance(number)
+            is_unchanged = self._ranges.is_unchanged(place, database, advance)
+            files: list[PendingFile] = []
+            if not is_unchanged:
+                files = self._ranges.backup(place, database, saver, advance, decider, decided)
+        except BkctlError as e:
+            if isinstance(e, CancelledError):
+                raise
+            self._emit(RangeFailed(number, e.kind, str(e), e.raw_key))
+        except (OSError, MemoryError) as e:
+            self._emit(RangeFailed(number, "other", what_failed(e)))
+        else:
+            scanned = time.monotonic()
+            seconds = opened - begun, scanned - opened
+            self._since = self._since if self._scanned else begun
+            self._scanned.append(
+                _Scanned(
+                    number,
+                    brange,
+                    files,
+                    decided,
+                    *seconds,
+                    is_unchanged=is_unchanged,
+                    content=self._ranges.content,
+                    newest_ts=self._ranges.newest_ts,
+                )
+            )
+            if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:
+                self._save()
+        self.tell_saved(wait=False)
+
+    def _save(self) -> None:
+        """Have what is scanned saved and recorded."""
+        if not self._scanned:
+            return
+        scanned, self._scanned = self._scanned, []
+        _, storage, saver = _opened.get(self.task, scanned[0].brange.view)
+        files = [one.files for one in scanned]
+        pending = saver.finish_ranges(files, partial(_record, storage, self.task, scanned))
+        self._saving.append((scanned, pending))
+        pending.add_done_callback(lambda _: _saves.notify())
+        gc.collect(0)
+
+    def tell_saved(self, *, wait: bool) -> None:
+        """Tell the end of ranges whose files are all saved; `wait` for all of them."""
+        while self._saving:
+            scanned, pending = self._saving[0]
+            if not wait and not pending.done():
+                return
+            self._saving.popleft()
+            try:
+                outcomes = heartbeat.result_of(pending)
+            except (BkctlError, OSError, MemoryError) as e:  # they could not be recorded
+                outcomes = [e] * len(scanned)
+            ends = tuple(map(_end_of, scanned, outcomes))
+            self._emit(RangesEnded(ends, self._ranges.newest_ts))
+
+    def _advance(self, number: int) -> Advance:
+        told = time.monotonic()
+
+        def advance(kvs: int, plain_bytes: int) -> None:
+            nonlocal told
+            if self._cancelled():
+                raise CancelledError(0)
+            now = time.monotonic()
+            if now - told >= _REPORT_SECONDS:
+                told = now
+                self._emit(RangeAdvanced(number, kvs, plain_bytes))
+                self._save()
+                for run in (*_ending, self):
+                    run.tell_saved(wait=False)
+
+        return advance
+
+
+def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
+    if isinstance(outcome, BkctlError):
+        return RangeFailed(one.number, outcome.kind, str(outcome))
+    if isinstance(outcome, (OSError, MemoryError)):
+        return RangeFailed(one.number, "storage", what_failed(outcome))
+    seconds = PhaseSeconds(one.snapshot_seconds, one.scan_seconds, outcome.seconds)
+    return RangeDone(
+        one.number,
+        outcome.files,
+        tuple(one.decided),
+        seconds,
+        is_unchanged=one.is_unchanged,
+        content=one.content,
+    )
+
+
+def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:
+    """Scan the job's ranges one after the other; each ends in one RangeDone or RangeFailed.
+
+    One range's error does not stop the others; a cancelled job stops. Returns the rest: files that
+    are on their way, and the ranges that end with them.
+    """
+    # Reference counting frees all that the hot loop makes; the collector would only look on.
+    gc.disable()
+    for earlier in _ending:
+        if earlier.task != job.task:  # another storage, perhaps
+            earlier.tell_saved(wait=True)
+    _saves.open()
+    run = JobRun(job, emit, cancelled)
+    run.run()
+    return run
+
+
+def run_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
+    """Do the whole of a job, its rest included."""
+    begin_job(job, emit, cancelled).wait()

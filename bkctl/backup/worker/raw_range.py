@@ -1,0 +1,109 @@
+"""Backs up ranges of raw pairs: TiKV's `backup_raw`, and what it is spared by hashes of the pairs.
+
+Files of pairs without timestamps end after 16 MiB: a later incremental backup takes one anew if any
+of its pairs has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import numpy as np
+from msgspec.structs import replace
+
+from bkctl.backup.worker.messages import BackupTask
+from bkctl.backup.worker.sst_pair_writer import RawWriter
+from bkctl.backup.worker.uploader import PendingFile, Saver
+from bkctl.codec.strings import ByteStrings
+from bkctl.mvcc.entries.raw_digest import ContentHash
+from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
+from bkctl.mvcc.scan.raw_scan import RawScanner
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.store.db.database import Database
+
+PLAIN_FILE_SIZE = 16 << 20
+
+Advance = Callable[[int, int], None]
+
+
+def is_unchanged(
+    task: BackupTask, brange: BackupRange, database: Database, advance: Advance
+) -> bool:
+    """Whether a range still has the pairs that the base has of it, as far as that is known.
+
+    Raises as `backup_raw` does.
+    """
+    if not brange.content:
+        return False
+    scanner = _scanner(task, brange, database)
+    content = ContentHash(task.content_key)
+    while (batch := scanner.scan_batch()) is not None:
+        advance(0, 0)
+        content.add(*batch)
+    return content.digest() == brange.content
+
+
+def backup_raw(
+    task: BackupTask,
+    brange: BackupRange,
+    database: Database,
+    saver: Saver,
+    advance: Advance,
+    open_base: Callable[[], ChainRecords],
+) -> tuple[list[PendingFile], int]:
+    """Write what a range holds into files that tile it; none where it holds nothing.
+
+    `open_base` gives what it may be compared with. Returns the newest version seen, too, 0 of pairs
+    without timestamps.
+
+    Raises CorruptionError, StorageError, or what `advance` raises.
+    """
+    scanner: RawScanner | ChangedRawScanner = _scanner(task, brange, database)
+    if brange.is_compared:
+        bounds = brange.data_start_key, brange.data_end_key
+        base = open_base().scan(*bounds)
+        scanner = ChangedRawScanner(database, task.family, *bounds, task.raw_layout, base)
+    is_plain = has_plain_keys(task.is_raw, task.api_version)
+    limit = min(PLAIN_FILE_SIZE, task.sst_max_size) if is_plain else None
+    writer = RawWriter(task, saver, brange, brange.raw_start_key)
+    files: list[PendingFile] = []
+    kvs = plain_bytes = 0
+    try:
+        while (batch := scanner.scan_batch()) is not None:
+            advance(kvs + writer.total_kvs, plain_bytes + writer.total_bytes)
+            for keys, values in _pieces(*batch, limit):
+                if limit is not None and writer.total_bytes >= limit:
+                    cut = keys[0][1:]
+                    kvs, plain_bytes = kvs + writer.total_kvs, plain_bytes + writer.total_bytes
+                    files += writer.save(cut)
+                    writer = RawWriter(task, saver, brange, cut)
+                writer.write(keys, values)
+        return [*files, *writer.save(brange.raw_end_key)], scanner.newest_ts
+    except BaseException:
+        writer.abandon()
+        raise
+
+
+def _scanner(task: BackupTask, brange: BackupRange, database: Database) -> RawScanner:
+    layout = task.raw_layout
+    if brange.takes_all:
+        layout = replace(layout, start_ts=0)
+    return RawScanner(database, task.family, brange.data_start_key, brange.data_end_key, layout)
+
+
+def _pieces(
+    keys: ByteStrings, values: ByteStrings, limit: int | None
+) -> Iterator[tuple[ByteStrings, ByteStrings]]:
+    """A batch in pieces of about `limit` bytes, at least a record each."""
+    if limit is None:
+        yield keys, values
+        return
+    ends = np.cumsum(keys.lengths + values.lengths)
+    first, before = 0, 0
+    while first < len(keys):
+        stop = int(np.searchsorted(ends, before + limit)) + 1
+        yield keys.slice(first, stop), values.slice(first, stop)
+        first = min(stop, len(keys))
+        before = int(ends[first - 1])

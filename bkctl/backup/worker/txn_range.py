@@ -1,0 +1,256 @@
+"""Backs up ranges: scan, split, save. TiKV's `BackupRange::backup`.
+
+To begin a scan takes longer than to read a small range. So neighbours share one, which is cut where
+a range ends:
+
+    ranges      |  a  |  b  |  c  | d, locked |  e  |  f  |
+    scans       |-----------------|-----------|-----------|
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from bkctl.backup.worker import raw_range as raw_ranges
+from bkctl.backup.worker.file_rotation import RangeFiles
+from bkctl.backup.worker.messages import BackupTask, RangeOutput
+from bkctl.backup.worker.uploader import PendingFile, Saver
+from bkctl.errors import BkctlError, CancelledError
+from bkctl.mvcc.entries.key_digest import SIZE as KEY_SUM_SIZE
+from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.scan.changed_scan import ChangedScanner, OtherPastError
+from bkctl.mvcc.scan.lock_resolution import Decider
+from bkctl.mvcc.scan.snapshot_scan import EntryScanner
+from bkctl.regions.plan import BackupRange
+from bkctl.repository.read.batch_reader import ChainRecords
+from bkctl.storage.base import Storage
+from bkctl.store.db.database import Database
+from bkctl.store.db.range_files import holders_of
+
+# Garbage is taken out of some parts of a store and not of others: the past counts only so long.
+_MOST_CREDIT = 4
+_CREDIT_WITHOUT_TRYING = 1 / 32
+
+Advance = Callable[[int, int], None]
+"""Called before each batch with the range's records and plain bytes so far; raises to cancel."""
+
+
+class BaseChain:
+    """What a worker compares ranges with: the records of a chain, opened when they are needed.
+
+    A range is held against the sum of its keys first, and read twice if that fails. So `credit`
+    goes up and down with the ranges that sums did and did not do for: below 0, none is tried.
+    """
+
+    def __init__(self, storage: Storage, task: BackupTask) -> None:
+        self._storage, self._task = storage, task
+        self._records: ChainRecords | None = None
+        self.credit = 0.0
+
+    def records(self) -> ChainRecords:
+        """Raises as `ChainRecords` does."""
+        if self._records is None:
+            task = self._task
+            family = task.family if task.is_raw else "write"
+            self._records = ChainRecords(self._storage, task.base, family, task.cipher)
+        return self._records
+
+    def close(self) -> None:
+        """Close all files."""
+        if self._records is not None:
+            self._records.close()
+
+
+class Ranges:
+    """The ranges of a job, to be backed up in their order; each by its place among them."""
+
+    def __init__(
+        self,
+        task: BackupTask,
+        numbered: Sequence[tuple[int, BackupRange]],
+        open_base: Callable[[], BaseChain],
+    ) -> None:
+        """`open_base` gives what ranges are compared with."""
+        self._task, self._open_base = task, open_base
+        self._numbers = [number for number, _ in numbered]
+        self._ranges = [brange for _, brange in numbered]
+        self._shared: EntryScanner | None = None
+        # The place of the first range behind those that the scan at hand is for.
+        self._stop = 0
+        self.newest_ts = 0
+        """The newest commit that was seen so far, of whatever time."""
+        self.content = b""
+        """Of the range that was done last: the sum of the keys that it shows, if that is known."""
+
+    def backup(
+        self,
+        place: int,
+        database: Database,
+        saver: Saver,
+        advance: Advance,
+        decider: Decider | None = None,
+        decided: list[DecidedLock] | None = None,
+    ) -> list[PendingFile]:
+        """Back up one range and return its files, which may still be on their way to the storage.
+
+        Locks that `decider` knows the end of do not block; they are added to `decided`.
+
+        Nothing visible means no file; the files of a range hold all of it, and do not overlap.
+        Raises KeyIsLockedError, CorruptionError, StorageError, or what `advance` raises.
+        """
+        task, brange = self._task, self._ranges[place]
+        if task.is_raw:
+            written = task.write_raw(self._numbers[place], brange, database, saver, advance)
+            if written is not None:
+                return written
+            pending, newest_ts = raw_ranges.backup_raw(
+                task, brange, database, saver, advance, self._open_base().records
+            )
+            self.newest_ts = max(self.newest_ts, newest_ts)
+            return pending
+        if place >= self._stop:
+            self._begin(place, database)
+        if self._shared is not None:
+            files = self._files_of(place, saver)
+            try:
+                return self._fill(files, self._shared, brange, database, advance)
+            except CancelledError:
+                raise
+            except BkctlError:
+                # What is wrong may lie in a range behind this one, which its own scan does not see.
+                files.discard()
+                self._shared, self._stop = None, place + 1
+
+        def alone(key_sum: bytes = b"") -> list[PendingFile]:
+            scanner = self._scanner(place, place + 1, database, key_sum)
+            locks = scanner.check_locks(decider)
+            files = self._files_of(place, saver)
+            try:
+                pending = self._fill(files, scanner, brange, database, advance)
+            except OtherPastError:
+                files.discard()
+                raise
+            base.credit += 1 if key_sum else _CREDIT_WITHOUT_TRYING
+            if decided is not None:
+                decided.extend(locks)
+            return pending
+
+        base = self._open_base()
+        try:
+            return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
+        except OtherPastError:
+            base.credit = min(base.credit, _MOST_CREDIT) - 1
+        return alone()
+
+    def _files_of(self, place: int, saver: Saver) -> RangeOutput:
+        task, brange = self._task, self._ranges[place]
+        files = task.begin_range(self._numbers[place], brange, saver)
+        return RangeFiles(task, saver, brange) if files is None else files
+
+    def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
+        """Whether the base has all that a range has, so that it need not be backed up.
+
+        Raises as `backup` does.
+        """
+        task, brange = self._task, self._ranges[place]
+        if task.is_raw:
+            return raw_ranges.is_unchanged(task, brange, database, advance)
+        self.content = brange.content
+        bounds = brange.data_start_key, brange.data_end_key
+        if not brange.content or database.scan("lock", *bounds).take(1):
+            return False
+        known, holders = brange.content[:KEY_SUM_SIZE], brange.content[KEY_SUM_SIZE:]
+        if holders and holders == holders_of(database, "write", *bounds):
+            return True
+        scanner = EntryScanner(database, *bounds, 0, task.end_ts, deletes_after=task.start_ts)
+        shown = KeySum(task.content_key)
+        for keys, _ in scanner.shown():
+            advance(0, 0)
+            if (timestamps_of(keys) > np.uint64(task.start_ts)).any():
+                return False
+            shown.add(keys)
+        self.newest_ts = max(self.newest_ts, scanner.newest_ts)
+        self.content = shown.digest() + self._holders(database, scanner, brange)
+        return shown.digest() == known
+
+    def _holders(self, database: Database, scanner: EntryScanner, brange: BackupRange) -> bytes:
+        """What tells the files that a range is in, if they have nothing newer than was asked for.
+
+        Otherwise the same files can show more another time.
+        """
+        if scanner.newest_ts > self._task.end_ts:
+            return b""
+        return holders_of(database, "write", brange.data_start_key, brange.data_end_key)
+
+    def _fill(
+        self,
+        files: RangeOutput,
+        scanner: EntryScanner,
+        brange: BackupRange,
+        database: Database,
+        advance: Advance,
+    ) -> list[PendingFile]:
+        """Write what a scan has of a range, and give its files."""
+        self.content = b""
+        shows_all = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
+        shown = KeySum(self._task.content_key)
+        try:
+            while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
+                advance(files.total_kvs, files.total_bytes)
+                if shows_all:
+                    batch.add_keys_to(shown)
+                files.write(batch, scanner.long_values)
+                # It would be kept until the next one is read.
+                del batch
+            if shows_all:
+                self.content = shown.digest() + self._holders(database, scanner, brange)
+            elif isinstance(scanner, ChangedScanner):
+                digest = scanner.shown_keys.digest()
+                self.content = digest + self._holders(database, scanner, brange)
+            return files.finish()
+        except BaseException:
+            files.abandon()
+            raise
+        finally:
+            self.newest_ts = max(self.newest_ts, scanner.newest_ts)
+
+    def _begin(self, place: int, database: Database) -> None:
+        """Begin a scan for all neighbours from a range on, up to the first that has a lock."""
+        ranges, stop = self._ranges, place + 1
+        # Of what is compared, each range has a sum of its own.
+        is_alone = ranges[place].is_compared
+        while not is_alone and stop < len(ranges) and _is_next(ranges[stop - 1], ranges[stop]):
+            stop += 1
+        if stop > place + 1:
+            bounds = ranges[place].data_start_key, ranges[stop - 1].data_end_key
+            for locked_key, _ in database.scan("lock", *bounds).take(1):
+                while stop > place and ranges[stop - 1].data_end_key > locked_key:
+                    stop -= 1
+        is_shared = stop > place + 1
+        self._shared = self._scanner(place, stop, database) if is_shared else None
+        self._stop = max(stop, place + 1)
+
+    def _scanner(
+        self, place: int, stop: int, database: Database, key_sum: bytes = b""
+    ) -> EntryScanner:
+        first, last = self._ranges[place], self._ranges[stop - 1]
+        start_ts, end_ts = self._task.start_ts, self._task.end_ts
+        bounds = first.data_start_key, last.data_end_key
+        if first.is_compared:
+            base = key_sum or self._open_base().records().scan(*bounds)
+            return ChangedScanner(database, *bounds, start_ts, end_ts, base, self._task.content_key)
+        return EntryScanner(database, *bounds, 0 if first.takes_all else start_ts, end_ts)
+
+
+def _is_next(brange: BackupRange, other: BackupRange) -> bool:
+    """Whether another range begins where one ends, and is read in the same way."""
+    return (brange.data_end_key, brange.view, brange.takes_all, brange.is_compared) == (
+        other.data_start_key,
+        other.view,
+        other.takes_all,
+        other.is_compared,
+    )
