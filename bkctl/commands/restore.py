@@ -42,7 +42,7 @@ from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.maintain.verify.file import Finding
+    from bkctl.maintain.check.file import Finding
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.restore.restore import RestoreResult
     from bkctl.ui.output import Page

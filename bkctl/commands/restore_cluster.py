@@ -24,7 +24,7 @@ from bkctl.ui.output import Page, print_json
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from bkctl.maintain.verify.file import Finding
+    from bkctl.maintain.check.file import Finding
     from bkctl.restore.cluster import ClusterRequest, ClusterResult
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.restore.read_back import Sums

@@ -31,10 +31,10 @@ from bkctl.ui.redaction import key_in_hex
 if TYPE_CHECKING:
     from bkctl import security
     from bkctl.backup.model.request import RegionMapLoader
-    from bkctl.maintain.verify.comparing import Against
+    from bkctl.maintain.compare.comparison_plan import Against
+    from bkctl.maintain.compare.difference_counts import Since
     from bkctl.maintain.verify.subset import Subset
-    from bkctl.maintain.verify.tally import Since
-    from bkctl.maintain.verify.verify import Verification
+    from bkctl.maintain.verify.verifier import Verification
     from bkctl.store.open_store import SourceOptions
     from bkctl.ui.output import Page
 
@@ -141,7 +141,7 @@ def verify(
     output: Output,
 ) -> None:
     """Verify backups and show what is wrong with them."""
-    from bkctl.maintain.verify.verify import Verifier, failed_verification
+    from bkctl.maintain.verify.verifier import Verifier, failed_verification
     from bkctl.ui.progress import make_listener
 
     if every and names:
@@ -219,7 +219,7 @@ def _against(
     allow_minority: bool,
     safe_point: Callable[[], int | None],
 ) -> Against | None:
-    from bkctl.maintain.verify.comparing import Against
+    from bkctl.maintain.compare.comparison_plan import Against
 
     if not openings:
         return None

@@ -24,7 +24,7 @@ from msgspec import Struct
 from bkctl.backup.dispatch.resolve_locks import LivingCluster
 from bkctl.backup.incremental.service_safe_point import GcHold
 from bkctl.errors import ClusterError, UsageError
-from bkctl.maintain.progress import Advance, Passage
+from bkctl.maintain.fetch.progress import Advance, Passage
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder

@@ -17,8 +17,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
-from bkctl.maintain.fetching import PlannedFile, ReadyFile
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.fetch.download import PlannedFile, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
 from bkctl.process.shortage import what_failed

@@ -29,9 +29,9 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import UsageError
-from bkctl.maintain.fetching import FileFetcher, PlannedFile, ReadyFile
-from bkctl.maintain.progress import Advance, FetchCounter
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.fetch.download import FileFetcher, PlannedFile, ReadyFile
+from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.read.chain_reader import open_chain

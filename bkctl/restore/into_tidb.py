@@ -21,7 +21,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.maintain.verify.file import WRITE, Finding
+from bkctl.maintain.check.file import WRITE, Finding
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange

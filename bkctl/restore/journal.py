@@ -16,7 +16,7 @@ import threading
 from pathlib import Path
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.maintain.fetching import PlannedFile
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.process.shortage import reason_of
 from bkctl.restore.plan import RestorePlan
 

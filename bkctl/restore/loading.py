@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.maintain.verify.file import WRITE
+from bkctl.maintain.check.file import WRITE
 from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.restore.new_records import RecordFile

@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.verify.file import DEFAULT, WRITE
+from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.sst.write.writer import Compression, SstWriter

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.maintain.fetching import PlannedFile, plan_parts
-from bkctl.maintain.verify.backup import check_description
-from bkctl.maintain.verify.file import DEFAULT, WRITE, Finding
+from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
+from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.fetch.download import PlannedFile, plan_parts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report

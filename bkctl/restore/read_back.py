@@ -14,7 +14,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from bkctl.codec.crc64 import crc64
-from bkctl.maintain.fetching import PlannedFile
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.target_cluster import Layout, Reader

@@ -18,10 +18,10 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.maintain.fetching import FileFetcher, How, ReadyFile
-from bkctl.maintain.local_files import FETCHED, FilesAtHand
-from bkctl.maintain.progress import Advance, FetchCounter
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.fetch.download import FileFetcher, How, ReadyFile
+from bkctl.maintain.fetch.local_files import FETCHED, FilesAtHand
+from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.restore.build import Workshop
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
 from bkctl.restore.record import write_record

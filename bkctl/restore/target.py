@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.maintain.local_files import FETCHED
+from bkctl.maintain.fetch.local_files import FETCHED
 from bkctl.process import interrupts
 from bkctl.process.files.exchange import can_exchange, exchange
 from bkctl.process.folders import PrivateFolder

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
-from bkctl.maintain.verify.file import WRITE
+from bkctl.maintain.check.file import WRITE
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet

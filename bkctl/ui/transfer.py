@@ -11,7 +11,7 @@ from typing import TextIO
 from msgspec.structs import asdict
 
 from bkctl.errors import UsageError
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.ui import log, quiet
 from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.lines import QuietStream

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.verify.backup import check_description
-from bkctl.maintain.verify.file import Finding, PairCheck, pairs_of
+from bkctl.maintain.check.file import Finding, PairCheck, pairs_of
+from bkctl.maintain.check.metadata import check_description
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.format.write import parse_write

@@ -21,7 +21,7 @@ from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Against, Verification, Verifier
+from bkctl.maintain.verify.verifier import Against, Verification, Verifier
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap

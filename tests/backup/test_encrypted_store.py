@@ -18,7 +18,7 @@ from bkctl.codec.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Against, Verifier
+from bkctl.maintain.verify.verifier import Against, Verifier
 from bkctl.process.events import DoneRange
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report

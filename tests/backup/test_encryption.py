@@ -12,7 +12,7 @@ from bkctl.codec.cipher import KEY_SIZES, Cipher
 from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Against, Verification, Verifier
+from bkctl.maintain.verify.verifier import Against, Verification, Verifier
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
 from bkctl.sst.format.footer import is_magic

@@ -14,7 +14,7 @@ from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.tso import compose
 from bkctl.errors import UsageError
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Against, Verifier
+from bkctl.maintain.verify.verifier import Against, Verifier
 from bkctl.repository.backup_dir.report import Report
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore

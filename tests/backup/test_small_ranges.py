@@ -15,7 +15,7 @@ import pytest
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints

@@ -16,7 +16,7 @@ from bkctl.backup.dispatch.split_ranges import balance
 from bkctl.backup.model.range_progress import count_whole, finished_span, left_of, span_of, whole_of
 from bkctl.codec import memcomparable
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.checkpoint import FinishedRange

@@ -14,7 +14,7 @@ from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.maintain.copy import copy as copying
 from bkctl.maintain.copy.copy import CopyResult, copy, plan_copy
 from bkctl.maintain.copy.plan import CopyRequest
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
 from bkctl.repository.backup_dir.pins_tags import Marks, change_marks
 from bkctl.repository.backup_dir.report import RangeCounts, Report

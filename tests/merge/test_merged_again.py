@@ -9,7 +9,7 @@ import pytest
 
 from bkctl.codec.tso import compose
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Verifier
+from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore

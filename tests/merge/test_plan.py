@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.maintain.fetching import PlannedFile
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.merge.plan import (
     LayeredFile,
     MergeRange,

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from bkctl.errors import DamagedBackupError, StorageError, UsageError
-from bkctl.maintain.fetching import How
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import RestoreResult, plan_restore, restore

@@ -15,8 +15,8 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
-from bkctl.maintain.fetching import How
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.restore import restore as restore_module
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.restore import restore
@@ -153,7 +153,7 @@ def test_no_byte_is_fetched_twice_after_a_failure(
 ) -> None:
     full(tmp_path / "repo", cipher=cipher)
     size = sum(file.size for file in files_of(tmp_path / "repo", "b"))
-    monkeypatch.setattr("bkctl.maintain.fetching._CHUNK", 1000)
+    monkeypatch.setattr("bkctl.maintain.fetch.download._CHUNK", 1000)
     reads, messages = Reads(monkeypatch), list[str]()
     request = RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db", cipher=cipher)
     for reads.most in (size // 3, 2 * size // 3):

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.maintain.fetching import How
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.record import RECORD_NAME
 from bkctl.restore.restore import RestoreResult, restore

@@ -10,7 +10,7 @@ from bkctl.backup.finalize import br_schemas as schemas
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.backup import check_description
+from bkctl.maintain.check.metadata import check_description
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore

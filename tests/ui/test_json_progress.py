@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.maintain.progress import FetchProgress
+from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.process.events import DoneRange, PhaseSeconds
 from bkctl.ui import log
 from bkctl.ui.json_progress import JsonListener

@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.verify.against import (
+from bkctl.maintain.compare.compare_backup import (
     Comparison,
     compare_segment,
 )
-from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
-from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
-from bkctl.maintain.verify.tally import KeyDifference
+from bkctl.maintain.compare.difference_counts import KeyDifference
+from bkctl.maintain.compare.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, segments_of
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from bkctl import __version__
 from bkctl.errors import UsageError
-from bkctl.maintain.verify.backup import check_description
+from bkctl.maintain.check.metadata import check_description
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, decode_meta, encode_meta
 from examples.make_store import MID_TS

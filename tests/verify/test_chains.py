@@ -14,9 +14,9 @@ from bkctl.backup.incremental.timestamp_eligibility import Proof
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
-from bkctl.maintain.verify.causes import DifferenceCause
-from bkctl.maintain.verify.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
-from bkctl.maintain.verify.tally import Differences, KeyDifference, Since
+from bkctl.maintain.compare.causes import DifferenceCause
+from bkctl.maintain.compare.difference_counts import Differences, KeyDifference, Since
+from bkctl.maintain.compare.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
 from bkctl.mvcc.format.keys import encode_ts
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError
-from bkctl.maintain.verify.file import HashingReader, PairCheck, pairs_of
+from bkctl.maintain.check.file import HashingReader, PairCheck, pairs_of
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.storage.local import LocalStorage
 from tests.archive.made_backups import MadeBackup, Record, check_files, existing, put, write_record

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.maintain.verify.chains import Histories
+from bkctl.maintain.compare.compare_chain import Histories
 from bkctl.mvcc.format.keys import DATA_END, MAX_TS, TS_SIZE, versioned_key
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore

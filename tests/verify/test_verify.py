@@ -14,7 +14,7 @@ import pytest
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.verify import Against, Verification, Verifier
+from bkctl.maintain.verify.verifier import Against, Verification, Verifier
 from bkctl.repository.catalog.chain_coverage import ChainLink, read_links
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
@@ -306,7 +306,7 @@ def test_what_many_build_on_is_read_once(
         read.extend(link.name for link in links)
         return links
 
-    monkeypatch.setattr("bkctl.maintain.verify.verify.read_links", read_and_tell)
+    monkeypatch.setattr("bkctl.maintain.verify.verifier.read_links", read_and_tell)
     with Verifier(parse_storage(str(tmp_path)), Level.SIZE, 1) as verifier:
         names = verifier.all_names()
         assert {verifier.verify(name, Quiet()).status for name in names} == {"ok"}

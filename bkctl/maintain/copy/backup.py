@@ -19,8 +19,8 @@ from typing import Any, TypeGuard
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, StorageError, UsageError
-from bkctl.maintain.verify.backup import Description, check_description
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.check.metadata import Description, check_description
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
 from bkctl.repository.backup_dir.directory import BackupDir

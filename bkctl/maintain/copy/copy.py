@@ -17,11 +17,11 @@ from enum import Enum
 from msgspec import Struct
 
 from bkctl.errors import UsageError
+from bkctl.maintain.check.file import Finding
 from bkctl.maintain.copy.backup import BackupCopy, Means
 from bkctl.maintain.copy.log_backup import LogCopy
 from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
-from bkctl.maintain.progress import Advance, FetchProgress
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.fetch.progress import Advance, FetchProgress
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import open_backup

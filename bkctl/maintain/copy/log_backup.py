@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from bkctl.errors import UsageError
+from bkctl.maintain.check.file import Finding
 from bkctl.maintain.copy.backup import BackupCopy, Means, WantedFile
-from bkctl.maintain.verify.file import Finding
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME

@@ -16,10 +16,10 @@ from msgspec import Struct
 from bkctl.backup.dispatch.unchanged_files import UNCHANGED
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.maintain.fetching import plan_parts
+from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
+from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges
-from bkctl.maintain.verify.backup import check_description
-from bkctl.maintain.verify.file import DEFAULT, WRITE, Finding
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key

@@ -19,7 +19,7 @@ from itertools import accumulate, pairwise
 from msgspec import Struct
 
 from bkctl.codec.memcomparable import encode
-from bkctl.maintain.fetching import PlannedFile
+from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.catalog.file_stats import parse_origin

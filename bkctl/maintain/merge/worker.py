@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bkctl.backup.worker.main import Emit, close_opened, run_job
 from bkctl.backup.worker.messages import BackupTask, RangeFailed, RangeJob
 from bkctl.errors import BkctlError, CancelledError, CorruptionError
-from bkctl.maintain.fetching import FileFetcher, ReadyFile
+from bkctl.maintain.fetch.download import FileFetcher, ReadyFile
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS

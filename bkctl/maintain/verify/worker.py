@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.maintain.verify.against import compare_segment
-from bkctl.maintain.verify.chains import compare_chain
-from bkctl.maintain.verify.file import PairCheck
-from bkctl.maintain.verify.task import (
+from bkctl.maintain.check.file import PairCheck
+from bkctl.maintain.compare.compare_backup import compare_segment
+from bkctl.maintain.compare.compare_chain import compare_chain
+from bkctl.maintain.verify.messages import (
     CheckJob,
     CompareJob,
     JobAdvanced,

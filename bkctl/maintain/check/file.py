@@ -222,7 +222,7 @@ class PairCheck:
             )
 
     def _check_references(self) -> None:
-        from bkctl.maintain.verify.references import unmatched_values
+        from bkctl.maintain.check.references import unmatched_values
         from bkctl.mvcc.check.backup_entries import References
 
         nothing = References()

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from bkctl.maintain.verify.causes import DifferenceCause
-from bkctl.maintain.verify.file import DEFAULT
+from bkctl.maintain.check.file import DEFAULT
+from bkctl.maintain.compare.causes import DifferenceCause
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile

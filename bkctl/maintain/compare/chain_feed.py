@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from operator import itemgetter
 
-from bkctl.maintain.verify.differences import Chunk
-from bkctl.maintain.verify.feeds import BackupFeed, Feed, bound_of
+from bkctl.maintain.compare.differences import Chunk
+from bkctl.maintain.compare.feeds import BackupFeed, Feed, bound_of
 from bkctl.mvcc.format.keys import TS_SIZE
 
 Record = tuple[bytes, bytes]

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.names import META_NAME

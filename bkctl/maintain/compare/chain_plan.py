@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
-from bkctl.maintain.verify.causes import DifferenceCause
-from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Doubt, Layer
+from bkctl.maintain.compare.causes import DifferenceCause
+from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Doubt, Layer
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report

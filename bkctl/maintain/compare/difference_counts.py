@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from bkctl.maintain.verify.causes import (
+from bkctl.maintain.compare.causes import (
     COLLECTED_BEFORE_END,
     COLLECTED_PAST_END,
     SINCE,

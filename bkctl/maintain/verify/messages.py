@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.maintain.verify.file import Finding
-from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
-from bkctl.maintain.verify.tally import Counts, KeyDifference
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.compare.difference_counts import Counts, KeyDifference
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1

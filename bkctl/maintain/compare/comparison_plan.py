@@ -20,10 +20,10 @@ from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores, open_stores
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.maintain.verify.backup import Description
-from bkctl.maintain.verify.chain_plan import Chain, ChainPlan
-from bkctl.maintain.verify.file import DEFAULT, WRITE
-from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec, segments_of
+from bkctl.maintain.check.file import DEFAULT, WRITE
+from bkctl.maintain.check.metadata import Description
+from bkctl.maintain.compare.chain_plan import Chain, ChainPlan
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, segments_of
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end

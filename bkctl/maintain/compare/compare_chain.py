@@ -11,14 +11,19 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.against import Comparison, data_bounds, differing_keys, raw_key_of
-from bkctl.maintain.verify.causes import DifferenceCause
-from bkctl.maintain.verify.chain_feed import ChainFeed, Record
-from bkctl.maintain.verify.differences import NOT_IN_STORE, Chunk
-from bkctl.maintain.verify.feeds import BackupDamagedError, file_chunks
-from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
-from bkctl.maintain.verify.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
-from bkctl.maintain.verify.tally import DifferenceCounter, KeyDifference
+from bkctl.maintain.check.file import DEFAULT, WRITE, Advance, Finding
+from bkctl.maintain.compare.causes import DifferenceCause
+from bkctl.maintain.compare.chain_feed import ChainFeed, Record
+from bkctl.maintain.compare.compare_backup import (
+    Comparison,
+    data_bounds,
+    differing_keys,
+    raw_key_of,
+)
+from bkctl.maintain.compare.difference_counts import DifferenceCounter, KeyDifference
+from bkctl.maintain.compare.differences import NOT_IN_STORE, Chunk
+from bkctl.maintain.compare.feeds import BackupDamagedError, file_chunks
+from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Layer, SnapshotSpec
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.raw_value import parse_raw_value
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write

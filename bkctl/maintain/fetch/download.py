@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
-from bkctl.maintain.local_files import FilesAtHand
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.fetch.local_files import FilesAtHand
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat

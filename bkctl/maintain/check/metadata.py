@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.file import Finding
+from bkctl.maintain.check.file import Finding
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries

@@ -15,17 +15,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError, UsageError
-from bkctl.maintain.verify.backup import Description, check_description
-from bkctl.maintain.verify.chain_plan import Chain, read_chain
-from bkctl.maintain.verify.comparing import Against as Against
-from bkctl.maintain.verify.comparing import open_against, plan_comparison, trouble_of
-from bkctl.maintain.verify.file import Finding, pairs_of
+from bkctl.maintain.check.file import Finding, pairs_of
+from bkctl.maintain.check.log_backup import check_log_backup
+from bkctl.maintain.check.metadata import Description, check_description
+from bkctl.maintain.compare.chain_plan import Chain, read_chain
+from bkctl.maintain.compare.comparison_plan import Against as Against
+from bkctl.maintain.compare.comparison_plan import open_against, plan_comparison, trouble_of
+from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
+from bkctl.maintain.verify.dispatcher import VerifyRun
 from bkctl.maintain.verify.level import Level
-from bkctl.maintain.verify.log_backup import check_log_backup
-from bkctl.maintain.verify.run import VerifyRun
+from bkctl.maintain.verify.messages import CheckJob, CompareJob, JobResult, VerifyJob
 from bkctl.maintain.verify.subset import Subset
-from bkctl.maintain.verify.tally import Count, Differences, add_up, add_up_chain
-from bkctl.maintain.verify.task import CheckJob, CompareJob, JobResult, VerifyJob
 from bkctl.maintain.verify.worker import run_verify_job
 from bkctl.process.events import Listener
 from bkctl.process.pool import WorkerPool

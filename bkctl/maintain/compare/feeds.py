@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.differences import Chunk
-from bkctl.maintain.verify.file import Finding
-from bkctl.maintain.verify.segments import SnapshotSpec
+from bkctl.maintain.check.file import Finding
+from bkctl.maintain.compare.differences import Chunk
+from bkctl.maintain.compare.segments import SnapshotSpec
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner

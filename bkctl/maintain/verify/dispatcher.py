@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bkctl.codec.memcomparable import encode
-from bkctl.maintain.verify.task import CheckJob, JobAdvanced, JobResult, JobStarted, VerifyJob
+from bkctl.maintain.verify.messages import CheckJob, JobAdvanced, JobResult, JobStarted, VerifyJob
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.regions.plan import BackupRange

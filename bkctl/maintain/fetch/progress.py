@@ -11,7 +11,7 @@ from msgspec import Struct
 from bkctl.repository.backupmeta.key_set import KeySet
 
 if TYPE_CHECKING:
-    from bkctl.maintain.fetching import PlannedFile
+    from bkctl.maintain.fetch.download import PlannedFile
     from bkctl.repository.backupmeta.meta import BackupFile
 
 

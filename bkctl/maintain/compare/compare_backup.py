@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.maintain.verify.differences import (
+from bkctl.maintain.check.file import DEFAULT, WRITE, Advance, Finding
+from bkctl.maintain.compare.difference_counts import SHOWN_DIFFERENCES, Counts, KeyDifference
+from bkctl.maintain.compare.differences import (
     NOT_IN_STORE,
     Chunk,
     Found,
@@ -23,7 +25,7 @@ from bkctl.maintain.verify.differences import (
     is_same_record,
     merge_records,
 )
-from bkctl.maintain.verify.feeds import (
+from bkctl.maintain.compare.feeds import (
     BackupDamagedError,
     BackupFeed,
     Feed,
@@ -32,9 +34,7 @@ from bkctl.maintain.verify.feeds import (
     file_chunks,
     raw_chunks,
 )
-from bkctl.maintain.verify.file import DEFAULT, WRITE, Advance, Finding
-from bkctl.maintain.verify.segments import ComparedRange, SnapshotSpec
-from bkctl.maintain.verify.tally import SHOWN_DIFFERENCES, Counts, KeyDifference
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.repository.backup_dir.directory import BackupDir

@@ -1,0 +1,1 @@
+"""Check the metadata and the files of one backup."""

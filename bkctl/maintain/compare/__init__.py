@@ -1,0 +1,1 @@
+"""Compare a backup or a chain with stores (`verify --against`)."""

@@ -1,0 +1,1 @@
+"""Download and check the files of backups."""
