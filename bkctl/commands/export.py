@@ -38,9 +38,9 @@ from bkctl.ui.outcome import Failure
 from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.restore.export.report import ExportReport
-    from bkctl.restore.export.request import ExportRequest
-    from bkctl.restore.export.source import Contents
+    from bkctl.export.model.report import ExportReport
+    from bkctl.export.model.request import ExportRequest
+    from bkctl.export.sources.source import Contents
 
 HELP = """\
 Tables as files, with no cluster: of a backup with all it builds on (its NAME, latest, the default,
@@ -189,10 +189,10 @@ def export(
     request = _request(
         files, tables, access, bounded_jobs(jobs), rate_limit, resume, allow_gaps, skip_damaged
     )
-    from bkctl.restore.export.destination import Destination
-    from bkctl.restore.export.export import export as export_rows
-    from bkctl.restore.export.export import export_workers, plan_export
-    from bkctl.restore.export.place import folder_of
+    from bkctl.export.output.check_destination import folder_of
+    from bkctl.export.output.destination import Destination
+    from bkctl.export.run import export as export_rows
+    from bkctl.export.run import export_workers, plan_export
     from bkctl.storage.url import load_backend, open_storage
     from bkctl.tidb.schema.table_names import TableNames
     from bkctl.ui.progress import make_listener
@@ -268,9 +268,9 @@ def _request(
         import pyarrow  # noqa: F401 - what all of it is made with
     except ImportError:
         raise missing_library("bkctl export", "pyarrow>=19") from None
-    from bkctl.restore.export.pairs import ExportKeyFormat
-    from bkctl.restore.export.request import ExportRequest
-    from bkctl.restore.export.time_zone import zone_of
+    from bkctl.export.formats.time_zone import zone_of
+    from bkctl.export.model.raw_kv import ExportKeyFormat
+    from bkctl.export.model.request import ExportRequest
 
     zone_of(files.time_zone)
     if files.format is not Format.CSV and files.time_zone != "UTC":

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from bkctl.commands.raw_options import RawOfVersion
     from bkctl.commands.repository_options import Backups
     from bkctl.commands.store_options import SourceAccess
+    from bkctl.export.model.request import ExportRequest
+    from bkctl.export.output.destination import Destination
+    from bkctl.export.sources.source import Contents
     from bkctl.regions.region_map import RegionMap, Skipped
-    from bkctl.restore.export.destination import Destination
-    from bkctl.restore.export.request import ExportRequest
-    from bkctl.restore.export.source import Contents
 
 
 def of_chain(
@@ -37,7 +37,7 @@ def of_chain(
     destination: Destination,
 ) -> contextlib.AbstractContextManager[Contents]:
     """The backup that is meant, with all it builds on; what was begun goes on with its own."""
-    from bkctl.restore.export.from_chain import chain_contents
+    from bkctl.export.sources.from_chain import chain_contents
 
     if names and len(names) > 1:
         raise UsageError(f"{names[1]!a}: one backup at a time; give one NAME")
@@ -75,8 +75,8 @@ def stores_to_read(
     """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
-    from bkctl.restore.export.place import folder_of
-    from bkctl.restore.export.request import PIECE_SIZE
+    from bkctl.export.model.request import PIECE_SIZE
+    from bkctl.export.output.check_destination import folder_of
     from bkctl.store.datadir.layout import is_in_use
 
     first, *others = access.openings(
@@ -126,7 +126,7 @@ def of_stores(
     is_cancelled: object,
 ) -> Iterator[Contents]:
     """Stores, pinned and planned within the block."""
-    from bkctl.restore.export.from_stores import store_contents
+    from bkctl.export.sources.from_stores import store_contents
 
     assert callable(is_cancelled)
     with store_contents(

@@ -12,7 +12,7 @@ from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.redaction import MARK
 
 if TYPE_CHECKING:
-    from bkctl.restore.export.report import ExportReport
+    from bkctl.export.model.report import ExportReport
     from bkctl.ui.output import Page
 
 _MAX_SHOWN = 50

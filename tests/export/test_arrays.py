@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.restore.export.arrays import TooNarrowError, array_of
+from bkctl.export.formats.arrow import TooNarrowError, array_of
 from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.schema.table_info import UNSIGNED, Column, FieldType, Name
 from bkctl.tidb.values import decode_column as kinds

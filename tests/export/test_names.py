@@ -7,7 +7,7 @@ from urllib.parse import unquote
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.restore.export.names import file_name, stem
+from bkctl.export.model.file_names import file_name, stem
 from bkctl.storage.base import check_name
 
 NAMES = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=64)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from bkctl.restore.export.comments import with_client_safe_comments
-from bkctl.restore.export.schema_files import SchemaFiles
-from bkctl.restore.export.tables import ExportedTable
+from bkctl.export.formats.sql_comments import with_client_safe_comments
+from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.table_info import read_model
 from tests.tidb.made import Json, column, index, name_of, table_info

@@ -10,9 +10,9 @@ import pytest
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.strings import ByteStrings
-from bkctl.restore.export.files import OutputFile, ParquetFile, TextFile
-from bkctl.restore.export.pairs import ExportKeyFormat, pairs_table, raw_pairs
-from bkctl.restore.export.text_files import CsvRows
+from bkctl.export.formats.csv_sql import CsvRows
+from bkctl.export.model.raw_kv import ExportKeyFormat, pairs_table, raw_pairs
+from bkctl.export.output.files import OutputFile, ParquetFile, TextFile
 from bkctl.store.datadir.store_ident import API_V1
 
 SECRET = b"nobody may read this" * 100

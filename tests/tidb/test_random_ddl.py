@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from bkctl.restore.export.schema_files import SchemaFiles
-from bkctl.restore.export.schemas import Schemas
-from bkctl.restore.export.tables import chosen_tables
+from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.model.schemas import Schemas
+from bkctl.export.model.tables import chosen_tables
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from tests.commands.console import process
 from tests.tidb.random_columns import quote

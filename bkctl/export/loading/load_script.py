@@ -10,15 +10,15 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from bkctl.export.formats.csv_sql import session_settings
+from bkctl.export.formats.sql_comments import for_tidb
+from bkctl.export.formats.sql_literals import holds_unchecked_bytes
+from bkctl.export.formats.time_zone import is_fixed_offset, sql_time_zone
+from bkctl.export.loading.load_data import load_data_statement
+from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.model.request import ExportRequest
+from bkctl.export.model.tables import ExportedTable
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.restore.export.comments import for_tidb
-from bkctl.restore.export.load_data import load_data_statement
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.schema_files import SchemaFiles
-from bkctl.restore.export.sql_literals import holds_unchecked_bytes
-from bkctl.restore.export.tables import ExportedTable
-from bkctl.restore.export.text_files import session_settings
-from bkctl.restore.export.time_zone import is_fixed_offset, sql_time_zone
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import BkctlError
-from bkctl.restore.export.columns import RowBatch
+from bkctl.export.model.row_batch import RowBatch
 from bkctl.tidb.schema.table_info import UNSIGNED, Column
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import ColumnCells

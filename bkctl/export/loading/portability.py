@@ -5,7 +5,12 @@ TiDB reads the changed statement as it reads the original one.
 
 from __future__ import annotations
 
-from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb, for_tidb_and_mysql
+from bkctl.export.formats.sql_comments import (
+    fits_in_comment,
+    for_mariadb,
+    for_tidb,
+    for_tidb_and_mysql,
+)
 from bkctl.tidb.schema.ddl import quoted, type_of
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.values.decode_column import VECTOR

@@ -15,6 +15,14 @@ import numpy as np
 from bkctl.backup.worker.uploader import PendingFile, Saver
 from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
+from bkctl.export.formats.arrow import TooNarrowError
+from bkctl.export.formats.csv_sql import CsvRows, SqlRows
+from bkctl.export.formats.time_zone import zone_of
+from bkctl.export.model.file_names import file_name
+from bkctl.export.model.raw_kv import Pairs, raw_pairs
+from bkctl.export.model.row_batch import RowBatch
+from bkctl.export.model.tables import ExportedTable
+from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.table_boundaries import by_part
 from bkctl.mvcc.format.raw_keys import raw_keys_of
@@ -22,22 +30,14 @@ from bkctl.mvcc.format.version_batch import timestamps_of
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.restore.export.arrays import TooNarrowError
-from bkctl.restore.export.columns import RowBatch
-from bkctl.restore.export.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
-from bkctl.restore.export.names import file_name
-from bkctl.restore.export.pairs import Pairs, raw_pairs
-from bkctl.restore.export.tables import ExportedTable
-from bkctl.restore.export.text_files import CsvRows, SqlRows
-from bkctl.restore.export.time_zone import zone_of
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
 
 if TYPE_CHECKING:
+    from bkctl.export.model.settings import ExportSettings
     from bkctl.regions.plan import BackupRange
-    from bkctl.restore.export.settings import ExportSettings
     from bkctl.store.db.database import Database
 
 DAMAGED = "damaged-rows"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bkctl.restore.export.comments import for_tidb
+from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.tidb.schema.ddl import text_of
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.decode_column import TEXTS

@@ -13,11 +13,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from bkctl.restore.export.files import ENDINGS
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.tables import ExportedTable
-from bkctl.restore.export.text_files import SQL_MODE
-from bkctl.restore.export.time_zone import sql_time_zone
+from bkctl.export.formats.csv_sql import SQL_MODE
+from bkctl.export.formats.time_zone import sql_time_zone
+from bkctl.export.model.request import ExportRequest
+from bkctl.export.model.tables import ExportedTable
+from bkctl.export.output.files import ENDINGS
 
 _TOML_SPECIAL = re.compile(r'["\\\x00-\x1f\x7f]')
 _PATTERN_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")

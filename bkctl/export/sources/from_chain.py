@@ -17,6 +17,12 @@ from bkctl.backup.model.range_progress import left_of
 from bkctl.backup.phases import staging_folder
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
+from bkctl.export.model.request import PIECE_SIZE, ExportRequest
+from bkctl.export.model.schemas import Schemas, schemas_at_end
+from bkctl.export.model.tables import ExportedTables
+from bkctl.export.output.check_destination import check_apart_from_backups, folder_of
+from bkctl.export.sources.source import Specify, tables_to_export
+from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -24,12 +30,6 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import family_of_file
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.restore.export.place import check_apart_from_backups, folder_of
-from bkctl.restore.export.request import PIECE_SIZE, ExportRequest
-from bkctl.restore.export.schemas import Schemas, schemas_at_end
-from bkctl.restore.export.source import Specify, tables_to_export
-from bkctl.restore.export.tables import ExportedTables
-from bkctl.restore.export.task import ExportTask
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit

@@ -10,15 +10,15 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.model.context import Claimed, RunContext
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.errors import UsageError
-from bkctl.regions.plan import BackupRange
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.schemas import Schemas
-from bkctl.restore.export.tables import (
+from bkctl.export.model.request import ExportRequest
+from bkctl.export.model.schemas import Schemas
+from bkctl.export.model.tables import (
     ExportedTables,
     chosen_tables,
     databases_of,
     pairs_as_table,
 )
+from bkctl.regions.plan import BackupRange
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.backup.worker.messages import BackupTask
-from bkctl.restore.export.pairs import ExportKeyFormat
-from bkctl.restore.export.tables import ExportedTables
+from bkctl.export.model.raw_kv import ExportKeyFormat
+from bkctl.export.model.tables import ExportedTables
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

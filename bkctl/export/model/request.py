@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.restore.export.pairs import ExportKeyFormat
+from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
 

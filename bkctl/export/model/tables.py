@@ -11,11 +11,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
+from bkctl.export.model import raw_kv as pairs
+from bkctl.export.model.file_names import stem
+from bkctl.export.model.foreign_keys import with_loadable_foreign_keys
+from bkctl.export.model.schemas import Schemas
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
-from bkctl.restore.export import pairs
-from bkctl.restore.export.foreign_keys import with_loadable_foreign_keys
-from bkctl.restore.export.names import stem
-from bkctl.restore.export.schemas import Schemas
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import default_statements, quoted
@@ -37,14 +37,14 @@ _OF_NO_TABLE = KeySet.of(
         KeyRange(b"u", b""),
     ]
 )
-"""The keys of others, and those of schemas (`bkctl.restore.export.row_files`) but for the history
+"""The keys of others, and those of schemas (`bkctl.export.output.row_files`) but for the history
 of DDL jobs, which may be large."""
 
 
 class ExportedTable(Struct, frozen=True):
     """A table, and the ids that its rows' keys have: its own, or its partitions'.
 
-    `wide` are the ids of columns whose values need it (`bkctl.restore.export.arrays`). `notes`
+    `wide` are the ids of columns whose values need it (`bkctl.export.formats.arrow`). `notes`
     say how its exported definition differs from the original. If `refusal` is set, the table is
     left out for that reason; it then has no ids, and its model is empty.
     """

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from bkctl.restore.export.chain_view import ChainView
-from bkctl.restore.export.settings import ExportSettings
+from bkctl.export.model.settings import ExportSettings
+from bkctl.export.sources.chain_view import ChainView
 
 if TYPE_CHECKING:
     from bkctl.backup.worker.messages import RangeOutput
@@ -23,7 +23,7 @@ class ExportTask(ExportSettings, frozen=True):
         return ""
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput:
-        from bkctl.restore.export.row_files import RowFiles
+        from bkctl.export.output.row_files import RowFiles
 
         return RowFiles(self, number, brange, saver)
 
@@ -35,7 +35,7 @@ class ExportTask(ExportSettings, frozen=True):
         saver: Saver,
         advance: Callable[[int, int], None],
     ) -> list[PendingFile]:
-        from bkctl.restore.export.row_files import export_raw
+        from bkctl.export.output.row_files import export_raw
 
         return export_raw(self, number, brange, database, saver, advance)
 

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from bkctl.errors import UsageError
-from bkctl.restore.export.comments import for_tidb, with_client_safe_comments
-from bkctl.restore.export.names import stem
-from bkctl.restore.export.placement import create_policies, policies_of
-from bkctl.restore.export.portability import portable_statement
-from bkctl.restore.export.sequences import sequence_statements
-from bkctl.restore.export.tables import ExportedTable
+from bkctl.export.formats.sql_comments import for_tidb, with_client_safe_comments
+from bkctl.export.loading.placement_policy import create_policies, policies_of
+from bkctl.export.loading.portability import portable_statement
+from bkctl.export.loading.sequences import sequence_statements
+from bkctl.export.model.file_names import stem
+from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.counters import MAX_SIGNED
 from bkctl.tidb.schema.ddl import constraint_of, create_database, create_statement, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo

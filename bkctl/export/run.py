@@ -21,21 +21,21 @@ from bkctl.backup.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.backup.model.context import Claimed, RunContext
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.codec.memcomparable import encode
+from bkctl.export.loading.load_files import load_files
+from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.model.report import ExportReport, LeftOutTable, TableCounts
+from bkctl.export.model.request import ExportRequest
+from bkctl.export.model.tables import ExportedTable, ExportedTables
+from bkctl.export.output.destination import Destination, Wide
+from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
+from bkctl.export.sources.source import Contents
+from bkctl.export.sources.task import ExportTask
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.restore.export.destination import Destination, Wide
-from bkctl.restore.export.load_files import load_files
-from bkctl.restore.export.report import ExportReport, LeftOutTable, TableCounts
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.row_files import DAMAGED, TooNarrowColumnError
-from bkctl.restore.export.schema_files import SchemaFiles
-from bkctl.restore.export.source import Contents
-from bkctl.restore.export.tables import ExportedTable, ExportedTables
-from bkctl.restore.export.task import ExportTask
 from bkctl.storage.base import side_by_side
 from bkctl.tidb.tablecodec import META, META_END, table_of
 from bkctl.tidb.values.decode_column import MOMENTS, WHOLE
@@ -56,7 +56,7 @@ class _Staying(LocalExecutor):
 @contextlib.contextmanager
 def export_workers(count: int) -> Iterator[LocalExecutor]:
     """Processes that start now; none is left at the end of the block."""
-    with started_pool(count, run_range_job, "bkctl.restore.export.row_files") as pool:
+    with started_pool(count, run_range_job, "bkctl.export.output.row_files") as pool:
         yield _Staying(pool, count)
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from bkctl.export.loading.lightning_config import lightning_config
+from bkctl.export.loading.load_script import load_script
+from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.model.file_names import LIGHTNING_CONFIG, LOAD_SCRIPT
+from bkctl.export.model.request import ExportRequest
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.restore.export.lightning_config import lightning_config
-from bkctl.restore.export.load_script import load_script
-from bkctl.restore.export.names import LIGHTNING_CONFIG, LOAD_SCRIPT
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.schema_files import SchemaFiles
 
 
 def load_files(

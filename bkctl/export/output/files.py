@@ -13,11 +13,11 @@ import pyarrow as pa
 import zstandard
 
 from bkctl.errors import StorageError
+from bkctl.export.formats.arrow import arrays_of, type_of
+from bkctl.export.formats.csv_sql import TextRows
+from bkctl.export.model.row_batch import RowBatch
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.shortage import advice_on, reason_of
-from bkctl.restore.export.arrays import arrays_of, type_of
-from bkctl.restore.export.columns import RowBatch
-from bkctl.restore.export.text_files import TextRows
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
 

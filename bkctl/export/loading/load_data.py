@@ -7,10 +7,10 @@ character set. TiDB needs no label, and its CONVERT would replace invalid bytes 
 
 from __future__ import annotations
 
-from bkctl.restore.export.arrays import is_bytes
-from bkctl.restore.export.sql_literals import holds_unchecked_bytes
-from bkctl.restore.export.tables import ExportedTable
-from bkctl.restore.export.text_files import CsvRows
+from bkctl.export.formats.arrow import is_bytes
+from bkctl.export.formats.csv_sql import CsvRows
+from bkctl.export.formats.sql_literals import holds_unchecked_bytes
+from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.ddl import quoted, text_of
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
 from bkctl.tidb.values import decode_column as kinds

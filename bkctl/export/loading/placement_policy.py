@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError
-from bkctl.restore.export.tables import ExportedTable
+from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.ddl import quoted, text_of
 from bkctl.tidb.schema.table_info import Name
 from bkctl.tidb.tablecodec import hash_range

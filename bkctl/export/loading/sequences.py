@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bkctl.restore.export.comments import fits_in_comment, for_mariadb, for_tidb
+from bkctl.export.formats.sql_comments import fits_in_comment, for_mariadb, for_tidb
 from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import Table
 

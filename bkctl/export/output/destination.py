@@ -3,7 +3,7 @@
     backup.lock     who began it, and with what settings: it goes when all is written
     running.lock    who writes there now (`bkctl.repository.locking.lease`)
     checkpoint/     the ranges that are finished, for a run that takes the export up again
-    wide.json       columns that need a type of their own (`bkctl.restore.export.arrays`)
+    wide.json       columns that need a type of their own (`bkctl.export.formats.arrow`)
     metadata        written last
 
 To the storage an export is a folder like a backup's, so that it is made, sent and taken up again as
@@ -19,6 +19,7 @@ import msgspec
 
 from bkctl.backup.finalize.resume import claim_info, keep_finished
 from bkctl.errors import StorageError, UsageError
+from bkctl.export.model.file_names import METADATA
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -26,7 +27,6 @@ from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
 from bkctl.repository.locking.owner import parse_holder
-from bkctl.restore.export.names import METADATA
 from bkctl.storage.base import Storage
 
 _COMMAND = "export"

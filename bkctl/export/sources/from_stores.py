@@ -27,14 +27,14 @@ from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts, is_ahead
 from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
+from bkctl.export.loading.placement_policy import POLICIES, policies_of
+from bkctl.export.model.request import ExportRequest
+from bkctl.export.model.schemas import Schemas, read_schemas
+from bkctl.export.output.check_destination import check_apart_from_stores
+from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeySet, UncoveredKeys
-from bkctl.restore.export.place import check_apart_from_stores
-from bkctl.restore.export.placement import POLICIES, policies_of
-from bkctl.restore.export.request import ExportRequest
-from bkctl.restore.export.schemas import Schemas, read_schemas
-from bkctl.restore.export.source import Specify, tables_to_export
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.db.database import Database

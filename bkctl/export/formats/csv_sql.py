@@ -20,10 +20,10 @@ import pyarrow.compute as pc
 from bkctl.codec.escaped import in_hex
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError
-from bkctl.restore.export.arrays import binary_array, is_bytes
-from bkctl.restore.export.columns import RowBatch
-from bkctl.restore.export.comments import for_tidb
-from bkctl.restore.export.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.export.formats.arrow import binary_array, is_bytes
+from bkctl.export.formats.sql_comments import for_tidb
+from bkctl.export.formats.sql_literals import holds_unchecked_bytes, json_wrapper
+from bkctl.export.model.row_batch import RowBatch
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Column

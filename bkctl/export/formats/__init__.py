@@ -1,0 +1,1 @@
+"""Encode rows as Arrow arrays, CSV or SQL."""

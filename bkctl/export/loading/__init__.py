@@ -1,0 +1,1 @@
+"""Write the schema files and the scripts that load an export into a database."""

@@ -1,0 +1,1 @@
+"""The request, the tables and the report of an export."""

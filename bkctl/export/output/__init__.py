@@ -1,0 +1,1 @@
+"""Create the directory and the files of an export."""

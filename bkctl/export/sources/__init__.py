@@ -1,0 +1,1 @@
+"""Read the rows to export from stores or from a backup chain."""
