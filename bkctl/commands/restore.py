@@ -43,8 +43,8 @@ from bkctl.ui.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.maintain.check.file import Finding
+    from bkctl.restore.directory.run import RestoreResult
     from bkctl.restore.plan import RestorePlan, RestoreRequest
-    from bkctl.restore.restore import RestoreResult
     from bkctl.ui.output import Page
 
 HELP = """\
@@ -248,7 +248,7 @@ def _cluster_meant(ctx: typer.Context, pd: str | None, to: Path | None) -> str |
 
 
 def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
-    from bkctl.restore.restore import plan_restore
+    from bkctl.restore.directory.run import plan_restore
 
     plan = plan_restore(request)
     _warn(request, plan)
@@ -266,7 +266,7 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
 
 
 def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> tuple[Finding, ...]:
-    from bkctl.restore.restore import restore as restore_backup
+    from bkctl.restore.directory.run import restore as restore_backup
     from bkctl.ui.transfer import TransferLine
 
     line = TransferLine(progress.value)

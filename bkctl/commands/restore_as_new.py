@@ -14,8 +14,8 @@ from bkctl.ui.human import format_count, format_duration, format_names
 from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.restore.as_new import AsNewResult
-    from bkctl.restore.cluster import ClusterRequest
+    from bkctl.restore.cluster.run import ClusterRequest
+    from bkctl.restore.overwrite.run import AsNewResult
     from bkctl.ui.output import Page
 
 AsNew = Annotated[
@@ -28,7 +28,7 @@ def put_back(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
     """Put the keys back, or only count what that would change; the exit code."""
-    from bkctl.restore.as_new import put_back as put_keys_back
+    from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.transfer import TransferLine
 
     if request.resume:

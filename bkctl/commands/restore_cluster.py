@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl.maintain.check.file import Finding
-    from bkctl.restore.cluster import ClusterRequest, ClusterResult
+    from bkctl.restore.cluster.run import ClusterRequest, ClusterResult
+    from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
-    from bkctl.restore.read_back import Sums
     from bkctl.security import Tls
     from bkctl.ui.output import Page
 
@@ -91,7 +91,7 @@ class IntoCluster(OptionGroup, frozen=True):
         self, what: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
     ) -> ClusterRequest:
         """What is asked for, of the cluster of `pd`."""
-        from bkctl.restore.cluster import DEFAULT_REGION_SIZE, ClusterRequest
+        from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
 
         if self.disable_ttl and self.as_new:
             raise UsageError(
@@ -136,7 +136,7 @@ def into_cluster(
 ) -> int:
     """Restore, or only plan it, and say what came of it; the exit code."""
     from bkctl.commands import restore_settings
-    from bkctl.restore.cluster import plan_into_cluster, restore_into_cluster
+    from bkctl.restore.cluster.run import plan_into_cluster, restore_into_cluster
     from bkctl.ui.transfer import TransferLine
 
     if dry_run:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from bkctl.restore.settings import Setting, SettingKind, SettingsReport, Status
+from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, Status
 from bkctl.ui.output import Page
 
 _MAX_NAMES = 10

@@ -25,8 +25,8 @@ from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.restore.cluster import ClusterRequest
-    from bkctl.restore.into_tidb import RestoredTable, TablesResult
+    from bkctl.restore.cluster.run import ClusterRequest
+    from bkctl.restore.tidb.run import RestoredTable, TablesResult
     from bkctl.ui.output import Page
 
 PASSWORD = "BKCTL_TIDB_PASSWORD"
@@ -96,7 +96,7 @@ def into_tidb(
     request: ClusterRequest, address: str, tidb: IntoTidb, as_json: bool, *, dry_run: bool
 ) -> int:
     """Restore tables, or only plan it, and say what came of it; the exit code."""
-    from bkctl.restore.into_tidb import TablesRequest, plan_tables, restore_tables
+    from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
 
     what = request.what
     for name, is_given in (

@@ -27,8 +27,8 @@ from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import KeySet
+from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import RestoreResult, restore
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore

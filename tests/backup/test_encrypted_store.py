@@ -23,8 +23,8 @@ from bkctl.process.events import DoneRange
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import open_storage, parse_storage

@@ -13,8 +13,8 @@ from bkctl.errors import UsageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verifier import Against, Verification, Verifier
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.sst.format.footer import is_magic
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

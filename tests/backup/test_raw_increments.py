@@ -22,8 +22,8 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import KeyState, open_chain
 from bkctl.repository.retention.delete import plan_deletion
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 from bkctl.store.open_store import SourceOptions

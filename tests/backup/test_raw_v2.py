@@ -16,8 +16,8 @@ from bkctl.errors import UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verifier import Against, Verifier
 from bkctl.repository.backup_dir.report import Report
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.open_store import SourceOptions

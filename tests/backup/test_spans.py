@@ -21,8 +21,8 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import Report
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.storage.url import parse_storage
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.restore.record import RECORD_NAME
+from bkctl.restore.directory.manifest import RECORD_NAME
 from examples.make_store import MID_TS
 from tests.commands.console import bkctl
 from tests.commands.test_kill import wait_until_gone

@@ -141,7 +141,7 @@ class _Pool:
         if worker := sys.modules.get("bkctl.backup.worker.main"):
             worker.close_opened()
         # The next command's tables may have the same ids.
-        if slices := sys.modules.get("bkctl.restore.slices"):
+        if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
             slices._opened = slices._Opened()
 
     def terminate(self) -> None:

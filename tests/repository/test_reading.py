@@ -13,8 +13,8 @@ import pytest
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import Answer, ChainReader, KeyState, open_chain
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
 from tests.backup import test_coverage as clusters

@@ -18,8 +18,8 @@ from collections import Counter
 from pathlib import Path
 
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, RawRange, encode_meta
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
 from bkctl.store.snapshot.probe_process import Inspector

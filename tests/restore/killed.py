@@ -17,7 +17,7 @@ from multiprocessing.sharedctypes import RawValue
 from typing import Any
 
 from bkctl.__main__ import main
-from bkctl.restore import restore
+from bkctl.restore.directory import run as restore
 
 _EVENTS = frozenset({"open", "os.link", "os.rename", "os.remove", "os.mkdir", "ctypes.dlsym"})
 

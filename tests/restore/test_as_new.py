@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from bkctl.errors import CancelledError
-from bkctl.restore import as_new
-from bkctl.restore.same_tables import OverwriteScope
+from bkctl.restore.overwrite import run as as_new
+from bkctl.restore.overwrite.schema_match import OverwriteScope
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 from bkctl.tikv.transaction import Transaction

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.sst.check.validation import check_sound
 from bkctl.storage.url import parse_storage
 from bkctl.store.build.create_process import NamedFile, StoreBuilder

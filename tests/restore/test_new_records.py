@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from bkctl.restore.loading import Loader
-from bkctl.restore.new_records import Change, write_records
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import Change, write_records
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient

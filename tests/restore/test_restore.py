@@ -19,8 +19,8 @@ from bkctl.errors import DamagedBackupError, StorageError, UsageError
 from bkctl.maintain.fetch.download import How
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.mvcc.format.keys import decode_data_key
+from bkctl.restore.directory.run import RestoreResult, plan_restore, restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import RestoreResult, plan_restore, restore
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from bkctl.store.db.database import Database

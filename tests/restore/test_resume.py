@@ -17,9 +17,9 @@ from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
 from bkctl.maintain.fetch.download import How
 from bkctl.maintain.fetch.progress import FetchProgress
-from bkctl.restore import restore as restore_module
+from bkctl.restore.directory import run as restore_module
+from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.restore import restore
 from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage

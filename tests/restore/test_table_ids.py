@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import ClusterError
+from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
-from bkctl.restore.table_ids import TableIds
-from bkctl.restore.target_cluster import Layout
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.tikv.pd import PdClient
 from examples.tikv_store import TikvStore

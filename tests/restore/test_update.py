@@ -15,9 +15,9 @@ import pytest
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.download import How
 from bkctl.maintain.fetch.progress import FetchProgress
+from bkctl.restore.directory.manifest import RECORD_NAME
+from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.record import RECORD_NAME
-from bkctl.restore.restore import RestoreResult, restore
 from bkctl.storage.url import parse_storage
 from examples.make_store import END_TS, MID_TS, make_store, region_map_of
 from tests.backup.helpers import backup, regions_from
@@ -136,7 +136,7 @@ def test_another_backup_of_the_same_data_takes_its_place(folder: Path, target: P
 def test_files_of_the_directory_are_taken_where_the_repository_is_elsewhere(
     folder: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.restore.restore._local_root", lambda spec: None)
+    monkeypatch.setattr("bkctl.restore.directory.run._local_root", lambda spec: None)
     victim = min(target.glob("*.sst"))
     # Damage that changes no size: the hash finds it, and the file is fetched.
     victim.write_bytes(bytes(victim.stat().st_size))
@@ -179,7 +179,7 @@ def test_a_directory_that_is_open_elsewhere_is_refused(folder: Path, target: Pat
 def test_where_directories_cannot_be_exchanged_nothing_is_fetched(
     folder: Path, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.restore.target.can_exchange", lambda path: False)
+    monkeypatch.setattr("bkctl.restore.directory.target_dir.can_exchange", lambda path: False)
     before = listing(target)
     with pytest.raises(UsageError, match="cannot exchange two directories"):
         updated(folder, target)

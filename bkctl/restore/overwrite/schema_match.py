@@ -15,8 +15,8 @@ from msgspec import Struct
 from bkctl.errors import ClusterError, UsageError
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.table_ids import OF_TIDB, counter_in
-from bkctl.restore.target_cluster import Reader
+from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.table_id_guard import OF_TIDB, counter_in
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.table_filter import TableFilter

@@ -20,8 +20,8 @@ from bkctl.process import interrupts
 from bkctl.process.files.exchange import can_exchange, exchange
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import reason_of
+from bkctl.restore.directory.manifest import Held, HeldBackup, RestoredDirectory, is_restored
 from bkctl.restore.plan import RestorePlan, RestoreRequest
-from bkctl.restore.record import Held, HeldBackup, RestoredDirectory, is_restored
 
 _TEMPORARY = ".bkctl-tmp-"
 

@@ -21,8 +21,8 @@ from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot
+from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.plan import RestorePlan
-from bkctl.restore.target_cluster import Layout, Reader
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, string_key, table_prefix

@@ -10,8 +10,15 @@ from bkctl.errors import DamagedBackupError, StorageError, WorkerDiedError
 from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
 from bkctl.process.threads import Threads
-from bkctl.restore.new_records import RecordFile
-from bkctl.restore.slices import PRELOAD, PieceMade, Slice, SliceFailed, SliceMade, make_slice
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
+from bkctl.restore.tidb.rewrite_worker import (
+    PRELOAD,
+    PieceMade,
+    Slice,
+    SliceFailed,
+    SliceMade,
+    make_slice,
+)
 
 _POLL_SECONDS = 0.2
 

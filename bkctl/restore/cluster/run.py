@@ -35,15 +35,11 @@ from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.restore.build import Inspection
-from bkctl.restore.journal import Journal
-from bkctl.restore.loading import Loader
-from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
-from bkctl.restore.quiet import undisturbed
-from bkctl.restore.read_back import RangeDifference, ReadBack, segments_of
-from bkctl.restore.settings import SettingsReport, SettingsRestore, Status, read_settings
-from bkctl.restore.table_ids import TableIds
-from bkctl.restore.target_cluster import (
+from bkctl.restore.cluster.checkpoint import Journal
+from bkctl.restore.cluster.import_mode import undisturbed
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
+from bkctl.restore.cluster.preflight import (
     Layout,
     Reader,
     borders_of,
@@ -52,6 +48,10 @@ from bkctl.restore.target_cluster import (
     check_layout,
     windows_of,
 )
+from bkctl.restore.cluster.table_id_guard import TableIds
+from bkctl.restore.cluster.verify import RangeDifference, ReadBack, segments_of
+from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
+from bkctl.restore.sst_check_and_build import Inspection
 from bkctl.security import Tls
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket

@@ -11,7 +11,7 @@ from msgspec import Struct
 from bkctl.maintain.check.file import WRITE
 from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
-from bkctl.restore.new_records import RecordFile
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns

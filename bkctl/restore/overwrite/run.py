@@ -31,10 +31,10 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.file_stats import family_of_file
 from bkctl.repository.read.chain_reader import Answer, ChainReader, open_chain
-from bkctl.restore.cluster import ClusterRequest, loader_for
-from bkctl.restore.new_records import PIECE_BYTES, Change, RecordFile, write_records
-from bkctl.restore.same_tables import OverwriteScope, scope_of
-from bkctl.restore.target_cluster import Layout, Reader, check_layout
+from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
+from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
+from bkctl.restore.cluster.run import ClusterRequest, loader_for
+from bkctl.restore.overwrite.schema_match import OverwriteScope, scope_of
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage

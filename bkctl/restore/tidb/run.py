@@ -26,16 +26,16 @@ from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.restore.chosen_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
-from bkctl.restore.cluster import ClusterRequest, loader_for
-from bkctl.restore.movers import Movers
-from bkctl.restore.new_tables import NewTables
-from bkctl.restore.next_ids import find_low_counters, raise_counters, with_ids_in_use
+from bkctl.restore.cluster.import_mode import undisturbed
+from bkctl.restore.cluster.preflight import Layout, Reader, borders_of, check_layout
+from bkctl.restore.cluster.run import ClusterRequest, loader_for
 from bkctl.restore.plan import RestorePlan, make_restore_plan
-from bkctl.restore.quiet import undisturbed
-from bkctl.restore.slices import Slice, SliceMade
-from bkctl.restore.table_sizes import KnownSizes, TableSize
-from bkctl.restore.target_cluster import Layout, Reader, borders_of, check_layout
+from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
+from bkctl.restore.tidb.rewrite_pool import Movers
+from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
+from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V2

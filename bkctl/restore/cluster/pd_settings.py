@@ -22,7 +22,7 @@ from bkctl.errors import ClusterError, UsageError
 from bkctl.process import interrupts
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.target_cluster import Layout, Reader
+from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,

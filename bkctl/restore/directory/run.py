@@ -22,10 +22,16 @@ from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import FileFetcher, How, ReadyFile
 from bkctl.maintain.fetch.local_files import FETCHED, FilesAtHand
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
-from bkctl.restore.build import Workshop
+from bkctl.restore.directory.manifest import write_record
+from bkctl.restore.directory.target_dir import (
+    TargetDirectory,
+    building,
+    check_target,
+    held_by,
+    publish,
+)
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
-from bkctl.restore.record import write_record
-from bkctl.restore.target import TargetDirectory, building, check_target, held_by, publish
+from bkctl.restore.sst_check_and_build import Workshop
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import StorageSpec, open_storage

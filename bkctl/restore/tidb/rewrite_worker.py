@@ -12,7 +12,7 @@ from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
 from bkctl.process.shortage import what_failed
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
-from bkctl.restore.new_records import RecordFile, write_records
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
 from bkctl.tidb.schema.table_info import Table
@@ -20,7 +20,7 @@ from bkctl.tidb.schema.table_info import Table
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-PRELOAD = "bkctl.restore.slices"
+PRELOAD = "bkctl.restore.tidb.rewrite_worker"
 _BEAT_EVERY = 4096
 
 

@@ -17,7 +17,7 @@ from bkctl.codec.crc64 import crc64
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.target_cluster import Layout, Reader
+from bkctl.restore.cluster.preflight import Layout, Reader
 
 
 class Sums(Struct):

@@ -1,0 +1,1 @@
+"""Ingest a backup into a running cluster (`--pd`)."""

@@ -1,0 +1,1 @@
+"""Reset keys of a running cluster to their state in a backup (`--as-new`)."""

@@ -1,0 +1,1 @@
+"""Restore tables under new IDs into a running TiDB (`--tidb`)."""
