@@ -30,7 +30,8 @@ from bkctl.errors import BkctlError
 from bkctl.process import interrupts
 from bkctl.process.files.access import private_files
 from bkctl.process.shortage import LACKING, starved, what_failed
-from bkctl.ui import log, naming, quiet, redaction
+from bkctl.ui.terminal import log, quiet, redaction
+from bkctl.ui.terminal import table_names as naming
 
 HELP = """Consistent, verifiable, restorable backups of TiKV stores, straight from their RocksDB
 directories.

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import BkctlError, CorruptionError
-from bkctl.ui import log, naming
-from bkctl.ui.human import format_count
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,7 +39,7 @@ def log_ending(report: Report, *, salvages: bool = False) -> None:
 
     `salvages` is whether damage was to be passed over.
     """
-    from bkctl.ui.json_progress import log_report
+    from bkctl.ui.progress.json_progress import log_report
 
     for note in report.notes:
         log.info("notice", note)

@@ -24,11 +24,11 @@ from bkctl.commands.watch import Watch
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui import log
-from bkctl.ui.human import format_count
-from bkctl.ui.output import Page, print_json
-from bkctl.ui.progress import make_listener
-from bkctl.ui.summary import print_figures, print_outcome
+from bkctl.ui.progress.listeners import make_listener
+from bkctl.ui.reports.summary import print_figures, print_outcome
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import Page, print_json
 
 _RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
 

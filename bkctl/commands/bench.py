@@ -18,7 +18,7 @@ from bkctl.commands.window_options import Window
 from bkctl.errors import UsageError
 from bkctl.process.files.access import users_own_files
 from bkctl.process.files.small import read_small
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.commands.benchmark.progress import SilentWatcher

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.ui.output import OutputRows, Page, print_json_lists
-from bkctl.ui.tables import ClusterRow, print_cluster
+from bkctl.ui.reports.plans import ClusterRow, print_cluster
+from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus

@@ -27,7 +27,7 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import reason_of
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 LOCAL_FILE = Path("bkctl.toml")
 USER_FILE = Path("bkctl") / "config.toml"

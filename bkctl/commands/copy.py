@@ -14,9 +14,9 @@ from bkctl.commands.repository_options import OfStore, WaitLock
 from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.commands.storage_url import typed_storage
-from bkctl.ui import log
-from bkctl.ui.outcome import Failure
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.copy.copy import CopyResult
@@ -77,7 +77,7 @@ def copy(
     """Copy backups and say what became of each."""
     from bkctl.maintain.copy.copy import plan_copy
     from bkctl.maintain.copy.plan import CopyRequest
-    from bkctl.ui.copies import copy_document, print_copies
+    from bkctl.ui.reports.copies import copy_document, print_copies
 
     cipher = encryption.optional_cipher()
     request = CopyRequest(
@@ -129,7 +129,7 @@ def _tell(document: object, result: CopyResult) -> None:
 
 def _copy(request: CopyRequest, progress: options.ProgressMode) -> CopyResult:
     from bkctl.maintain.copy.copy import copy as copy_backups
-    from bkctl.ui.transfer import TransferLine
+    from bkctl.ui.progress.transfer import TransferLine
 
     line = TransferLine(progress.value)
     try:

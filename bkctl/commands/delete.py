@@ -54,7 +54,7 @@ def delete(
 ) -> None:
     """Delete backups."""
     from bkctl.repository.retention.delete import plan_deletion
-    from bkctl.ui.prunes import removal_document
+    from bkctl.ui.reports.prunes import removal_document
 
     with repository.open(encryption.optional_cipher()) as storage:
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
 from bkctl.errors import UsageError
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

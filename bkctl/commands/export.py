@@ -32,10 +32,11 @@ from bkctl.errors import (
     UsageError,
     missing_library,
 )
-from bkctl.ui import log, naming, redaction
-from bkctl.ui.exports import export_document, print_export, without_names
-from bkctl.ui.outcome import Failure
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.exports import export_document, print_export, without_names
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.export.model.report import ExportReport
@@ -195,7 +196,7 @@ def export(
     from bkctl.export.run import export_workers, plan_export
     from bkctl.storage.url import load_backend, open_storage
     from bkctl.tidb.schema.table_names import TableNames
-    from bkctl.ui.progress import make_listener
+    from bkctl.ui.progress.listeners import make_listener
 
     is_of_stores = bool(db) and _is_of_stores(ctx, backups.storage)
     _check_options(ctx, is_of_stores=is_of_stores)

@@ -17,9 +17,10 @@ from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_window
 from bkctl.tidb.tablecodec import table_of
-from bkctl.ui import log, naming, redaction
-from bkctl.ui.keys import describe_key
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -94,7 +95,7 @@ def get(
 ) -> None:
     """Read a key and say what is known of it."""
     from bkctl.repository.read.chain_reader import KeyState, open_chain
-    from bkctl.ui import answers
+    from bkctl.ui.reports import key_values as answers
 
     if output.json and value_only:
         raise UsageError("--json and --value-only exclude each other")

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 
 from bkctl.process import interrupts
 from bkctl.process.files.access import outside_umask
-from bkctl.ui import log, redaction
-from bkctl.ui.output import exact
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal.output import exact
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
-    from bkctl.ui.outcome import CommandOutcome
+    from bkctl.ui.metrics.outcome import CommandOutcome
 
 HOOK_SECONDS = 60.0
 _ENDING_SECONDS = 5.0

@@ -8,7 +8,7 @@ from enum import Enum
 
 from bkctl.codec.memcomparable import decode
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 
 class KeyFormat(str, Enum):

@@ -8,7 +8,7 @@ from bkctl.commands import page_options
 from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal.output import Page, print_json
 
 HELP = """\
 Shown are state, age, window of time, which command of br reads it (br restore txn, raw or full;
@@ -38,7 +38,7 @@ def list_(
 ) -> None:
     """List backups."""
     from bkctl.repository.catalog.listing import read_catalog
-    from bkctl.ui import catalogs
+    from bkctl.ui.reports import catalogs
 
     page_options.check_page(html)
     with backups.open(encryption.optional_cipher()) as storage:

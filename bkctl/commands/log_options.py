@@ -13,8 +13,8 @@ import typer
 from bkctl.commands.command_help import IS_ALL
 from bkctl.commands.grouping import OptionGroup, flattened
 from bkctl.commands.options import option
-from bkctl.ui import log, redaction
-from bkctl.ui import quiet as held
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import quiet as held
 
 
 def _use_log_file(ctx: typer.Context, log_file: Path | None) -> Path | None:

@@ -9,7 +9,7 @@ import typer
 
 from bkctl.commands import options
 from bkctl.commands.skipped_backups import warn_of_skipped
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.commands.repository_options import Backups

@@ -17,15 +17,15 @@ from bkctl.commands.repository_options import Backups, WaitLock
 from bkctl.commands.signals import stop_on_signal
 from bkctl.commands.table_names import know_tables
 from bkctl.errors import CancelledError
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_size
-from bkctl.ui.outcome import Failure
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
     from bkctl.repository.backup_dir.report import Report
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 HELP = """\
 NAME is the chain's last backup; latest, the default, is the newest in the repository. No store is
@@ -121,7 +121,7 @@ def _merge(
     from bkctl.maintain.merge.merge import merge as merge_chain
     from bkctl.maintain.merge.workers import merge_workers
     from bkctl.storage.url import load_backend
-    from bkctl.ui.progress import make_listener
+    from bkctl.ui.progress.listeners import make_listener
 
     load_backend(request.storage)
     # Told within the block: a signal that comes when all is published changes nothing any more.
@@ -135,7 +135,7 @@ def _merge(
 
 
 def _tell(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
-    from bkctl.ui.json_progress import log_report
+    from bkctl.ui.progress.json_progress import log_report
 
     if result.chain.holes or result.chain.uncovered:
         know_tables(request.storage, result.chain.backups[-1].name, request.cipher)
@@ -226,7 +226,7 @@ def _print_plan(page: Page, result: MergeResult) -> None:
 
 
 def _print_report(page: Page, report: Report) -> None:
-    from bkctl.ui.summary import print_figures, print_outcome
+    from bkctl.ui.reports.summary import print_figures, print_outcome
 
     counts = report.ranges
     print_outcome(page, report)

@@ -15,7 +15,7 @@ import typer
 from bkctl.codec.tso import is_by_clock, parse_timestamp
 from bkctl.commands.amounts import rate
 from bkctl.errors import UsageError
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 _T = TypeVar("_T")
 

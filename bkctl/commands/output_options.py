@@ -10,8 +10,8 @@ import typer
 from bkctl.commands.config import load_config
 from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import option
-from bkctl.ui import log
-from bkctl.ui.log import LogFormat
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.log import LogFormat
 
 
 def _use_log_format(log_format: LogFormat) -> LogFormat:

@@ -145,7 +145,7 @@ def prune(
 ) -> None:
     """Remove old backups and leftovers."""
     from bkctl.repository.retention.prune import plan_prune
-    from bkctl.ui.prunes import prune_document
+    from bkctl.ui.reports.prunes import prune_document
 
     policy = keep.policy()
     after = duration("--leftovers-after", leftovers_after)

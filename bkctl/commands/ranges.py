@@ -29,8 +29,9 @@ from bkctl.commands.table_options import Filter, table_filter
 from bkctl.commands.window_options import Window
 from bkctl.errors import BkctlError, UsageError
 from bkctl.store.datadir.store_ident import API_V1
-from bkctl.ui import log, naming
-from bkctl.ui.output import OutputRows
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import OutputRows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -256,7 +257,8 @@ def _with_tables(
 
 
 def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
-    from bkctl.ui import output, tables
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
 
     for mismatch in shown.refused[:_MAX_SHOWN]:
         message = f"region {mismatch.backup_range.region.id}: {mismatch.kind}: {mismatch.message}"
@@ -286,7 +288,7 @@ def _in_words(scope: Scope) -> str:
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
     """The lists of the JSON document, entries made as they are printed."""
-    from bkctl.ui.tables import raw_gaps
+    from bkctl.ui.reports.plans import raw_gaps
 
     plan = shown.plan
     yield "ranges", OutputRows((*_columns(shown), "approximate_bytes"), _with_bytes(_rows(shown)))

@@ -17,15 +17,15 @@ from bkctl.commands.output_options import Output
 from bkctl.commands.region_options import RegionMapFrom, StoreId, load_region_map
 from bkctl.commands.store_options import Dbs, More, SourceAccess
 from bkctl.errors import CorruptionError, SourceError, UsageError
-from bkctl.ui import log, redaction
-from bkctl.ui.human import format_count
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
     from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
     from bkctl.regions.region import Region
     from bkctl.regions.region_map import RegionMap, Skipped
     from bkctl.store.open_store import Source, SourceOptions
-    from bkctl.ui.tables import MapProblem
+    from bkctl.ui.reports.plans import MapProblem
 
 HELP = """\
 With --db, the regions whose data the store holds, ready to be given to --region-map. With
@@ -153,7 +153,8 @@ def _show_cluster(
 
 def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: bool) -> None:
     """Print where the regions stand by the raft log; exit code 1 if any is in trouble."""
-    from bkctl.ui import output, tables
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
 
     if not openings:
         raise UsageError("--raft shows a store's raft log; give --db PATH")
@@ -217,7 +218,8 @@ def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
 
 def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
     """Print what is wrong with a map; exit code 1 if anything is."""
-    from bkctl.ui import output, tables
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
 
     problems = list(find_problems(loaded, is_raw))
     count = len(loaded.regions) + len(loaded.dropped)
@@ -237,7 +239,7 @@ def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
 
 def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
     """What is wrong with a region map: overlaps, duplicates, keys of another mode, gaps."""
-    from bkctl.ui.tables import KeyRangeCell, MapProblem
+    from bkctl.ui.reports.plans import KeyRangeCell, MapProblem
 
     kept_ids = {region.id for region in loaded.regions}
     for dropped in loaded.dropped:

@@ -9,7 +9,7 @@ from bkctl.commands import options, tasks
 from bkctl.commands.signals import Stop, stop_on_signal
 from bkctl.errors import CancelledError
 from bkctl.process import interrupts
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.repository.locking.lock import RepositoryLock
@@ -25,7 +25,8 @@ Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
 
 def tell_removal(make_plan: Planner, document: Document, *, as_json: bool) -> None:
     """Say what would be removed; needs no lock."""
-    from bkctl.ui import output, prunes
+    from bkctl.ui.reports import prunes
+    from bkctl.ui.terminal import output
 
     plan = make_plan()
     _warn(plan)
@@ -47,7 +48,8 @@ def remove(
     """Remove what the plan has, which is made once the repository's lock is held."""
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import carry_out
-    from bkctl.ui import output, prunes
+    from bkctl.ui.reports import prunes
+    from bkctl.ui.terminal import output
 
     page = output.Page.of_stdout()
     removed: list[str] = []
@@ -90,7 +92,7 @@ def _check(lock: RepositoryLock, stop: Stop) -> None:
 
 
 def _warn(plan: PrunePlan) -> None:
-    from bkctl.ui import prunes
+    from bkctl.ui.reports import prunes
 
     for warning in prunes.warnings(plan):
         log.warning("damaged_backup", warning)

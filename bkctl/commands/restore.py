@@ -36,16 +36,16 @@ from bkctl.commands.table_names import know_tables
 from bkctl.commands.table_options import Filter, table_filter
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
     from bkctl.maintain.check.file import Finding
     from bkctl.restore.directory.run import RestoreResult
     from bkctl.restore.plan import RestorePlan, RestoreRequest
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 HELP = """\
 The directory is there to read keys from: with bkctl (verify --against DIR), ldb or any other
@@ -267,7 +267,7 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
 
 def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> tuple[Finding, ...]:
     from bkctl.restore.directory.run import restore as restore_backup
-    from bkctl.ui.transfer import TransferLine
+    from bkctl.ui.progress.transfer import TransferLine
 
     line = TransferLine(progress.value)
     try:

@@ -9,14 +9,14 @@ from bkctl.commands import tasks
 from bkctl.commands.options import ProgressMode, option
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_duration, format_names
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_names
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.run import ClusterRequest
     from bkctl.restore.overwrite.run import AsNewResult
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 AsNew = Annotated[
     bool,
@@ -29,7 +29,7 @@ def put_back(
 ) -> int:
     """Put the keys back, or only count what that would change; the exit code."""
     from bkctl.restore.overwrite.run import put_back as put_keys_back
-    from bkctl.ui.transfer import TransferLine
+    from bkctl.ui.progress.transfer import TransferLine
 
     if request.resume:
         raise UsageError("--as-new needs no --resume: run it again, and it goes on; leave it out")

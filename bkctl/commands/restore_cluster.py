@@ -16,10 +16,10 @@ from bkctl.commands.restore_as_new import AsNew
 from bkctl.commands.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.outcome import Failure
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from bkctl.restore.cluster.verify import Sums
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.security import Tls
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _MAX_SHOWN = 50
 
@@ -137,7 +137,7 @@ def into_cluster(
     """Restore, or only plan it, and say what came of it; the exit code."""
     from bkctl.commands import restore_settings
     from bkctl.restore.cluster.run import plan_into_cluster, restore_into_cluster
-    from bkctl.ui.transfer import TransferLine
+    from bkctl.ui.progress.transfer import TransferLine
 
     if dry_run:
         result = plan_into_cluster(request)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, Status
-from bkctl.ui.output import Page
+from bkctl.ui.terminal.output import Page
 
 _MAX_NAMES = 10
 _LABELS = {

@@ -20,14 +20,14 @@ from bkctl.process.files.small import read_small
 from bkctl.process.shortage import reason_of
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tikv.sql import SqlServer
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.run import ClusterRequest
     from bkctl.restore.tidb.run import RestoredTable, TablesResult
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 PASSWORD = "BKCTL_TIDB_PASSWORD"
 _MAX_PASSWORD_BYTES = 4096

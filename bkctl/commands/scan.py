@@ -16,9 +16,10 @@ from bkctl.commands.key_options import KeysOfKeyspace
 from bkctl.commands.options import option
 from bkctl.commands.output_options import Output
 from bkctl.tidb.tablecodec import table_of
-from bkctl.ui import log, naming
-from bkctl.ui.keys import describe_key
-from bkctl.ui.output import OutputRows, Page, print_json_lists
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.key_set import KeySet
@@ -110,7 +111,7 @@ class _Found:
 
 
 def _print(found: _Found) -> None:
-    from bkctl.ui.answers import pair_line
+    from bkctl.ui.reports.key_values import pair_line
 
     page = Page.of_stdout()
     for each in found.read():
@@ -130,7 +131,7 @@ def _written(raw_key: bytes) -> str:
 
 
 def _print_json(found: _Found) -> None:
-    from bkctl.ui.answers import PAIR_COLUMNS, pair_rows
+    from bkctl.ui.reports.key_values import PAIR_COLUMNS, pair_rows
 
     def lists() -> Iterator[tuple[str, OutputRows]]:
         yield "pairs", OutputRows(PAIR_COLUMNS, pair_rows(found.read()))

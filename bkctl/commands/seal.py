@@ -17,8 +17,8 @@ from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Repository, WaitLock
 from bkctl.commands.watch import Watchers, watched
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.ui import log
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.backup.parts.seal import SealOutcome
@@ -113,7 +113,7 @@ def _tell(outcome: SealOutcome, *, as_json: bool) -> None:
 
 
 def _print(report: Report) -> None:
-    from bkctl.ui.summary import print_figures, print_outcome
+    from bkctl.ui.reports.summary import print_figures, print_outcome
 
     page, counts = Page.of_stdout(), report.ranges
     print_outcome(page, report)

@@ -12,8 +12,8 @@ from bkctl.commands.encryption_options import Encryption
 from bkctl.commands.output_options import Output
 from bkctl.commands.repository_options import Backups
 from bkctl.commands.skipped_backups import warn_of_skipped
-from bkctl.ui import naming
-from bkctl.ui.output import Page, print_json
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import Page, print_json
 
 HELP = """\
 NAME is a backup's, or latest for the newest complete one. Of its SST files only the end of one is
@@ -43,7 +43,7 @@ def show(
 ) -> None:
     """Show one backup."""
     from bkctl.repository.read.details import inspect_backup
-    from bkctl.ui import backups as pages
+    from bkctl.ui.reports import backups as pages
 
     page_options.check_page(html)
     with backups.open(encryption.optional_cipher()) as storage:

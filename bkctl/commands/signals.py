@@ -8,7 +8,7 @@ from types import FrameType
 
 from bkctl.errors import CancelledError
 from bkctl.process import interrupts
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 
 class Stop:

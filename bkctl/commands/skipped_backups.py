@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:

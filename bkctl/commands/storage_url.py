@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

@@ -14,7 +14,7 @@ from bkctl.commands.grouping import COMPARED, OptionGroup
 from bkctl.commands.options import WorkDir, notify, option
 from bkctl.errors import UsageError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.store.open_store import SourceOptions

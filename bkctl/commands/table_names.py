@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
-from bkctl.ui import naming
+from bkctl.ui.terminal import table_names as naming
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher

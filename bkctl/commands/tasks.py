@@ -17,8 +17,8 @@ from bkctl.commands.endings import exit_code_of
 from bkctl.commands.grouping import flattened
 from bkctl.commands.hook_options import Hooks
 from bkctl.commands.watch import Watchers, as_own, watched
-from bkctl.ui import log
-from bkctl.ui.outcome import FAILURES_TOLD, CommandOutcome, Failure
+from bkctl.ui.metrics.outcome import FAILURES_TOLD, CommandOutcome, Failure
+from bkctl.ui.terminal import log
 
 _STATUSES = {0: "ok", 5: "damaged"}
 _META = "bkctl.watchers"

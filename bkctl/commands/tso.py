@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import compose, format_ts, logical, parse_timestamp, physical_ms
 from bkctl.commands.output_options import Output
-from bkctl.ui.output import print_json
+from bkctl.ui.terminal.output import print_json
 
 HELP = """\
 A VALUE is a TSO, an RFC 3339 time, now, or a time ago like -15m (s, m, h, d, w). Without one, or

@@ -21,12 +21,12 @@ from bkctl.commands.table_names import know_tables
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
-from bkctl.ui import log
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.keys import describe_key, with_names
-from bkctl.ui.outcome import Failure
-from bkctl.ui.output import Page, print_json
-from bkctl.ui.redaction import key_in_hex
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.keys import describe_key, with_names
+from bkctl.ui.terminal.output import Page, print_json
+from bkctl.ui.terminal.redaction import key_in_hex
 
 if TYPE_CHECKING:
     from bkctl import security
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from bkctl.maintain.verify.subset import Subset
     from bkctl.maintain.verify.verifier import Verification
     from bkctl.store.open_store import SourceOptions
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 HELP = """\
 \b
@@ -142,7 +142,7 @@ def verify(
 ) -> None:
     """Verify backups and show what is wrong with them."""
     from bkctl.maintain.verify.verifier import Verifier, failed_verification
-    from bkctl.ui.progress import make_listener
+    from bkctl.ui.progress.listeners import make_listener
 
     if every and names:
         raise UsageError("--all and names exclude each other; give one of them")

@@ -18,15 +18,15 @@ from bkctl.commands.endings import exit_code_of
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.events import Listeners
 from bkctl.process.shortage import reason_of
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.commands.hook_options import Hooks
     from bkctl.process.events import Listener
     from bkctl.repository.backup_dir.report import Report
-    from bkctl.ui.metrics import RunMetrics
-    from bkctl.ui.outcome import CommandOutcome
-    from bkctl.ui.task_metrics import TaskMetrics
+    from bkctl.ui.metrics.backup_metrics import RunMetrics
+    from bkctl.ui.metrics.outcome import CommandOutcome
+    from bkctl.ui.metrics.task_metrics import TaskMetrics
 
 FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 """The report of a run that ended by this error before it had one."""
@@ -64,15 +64,15 @@ class Watch:
         path = self._watchers.hooks.metrics_file
         if path is None:
             return
-        from bkctl.ui.metrics_file import check_metrics_file
+        from bkctl.ui.metrics.metrics_file import check_metrics_file
 
         check_metrics_file(path)
         if self._watchers.makes_backup:
-            from bkctl.ui.metrics import RunMetrics
+            from bkctl.ui.metrics.backup_metrics import RunMetrics
 
             self._metrics = RunMetrics(self._watchers.command, is_raw=self._watchers.is_raw)
         else:
-            from bkctl.ui.task_metrics import TaskMetrics
+            from bkctl.ui.metrics.task_metrics import TaskMetrics
 
             self._metrics = TaskMetrics(self._watchers.command)
 
@@ -96,7 +96,7 @@ class Watch:
     def _write_metrics(
         metrics: RunMetrics | TaskMetrics, path: Path, report: Report | CommandOutcome, code: int
     ) -> None:
-        from bkctl.ui.metrics_file import read_samples, series_of_others, write_metrics
+        from bkctl.ui.metrics.metrics_file import read_samples, series_of_others, write_metrics
 
         others = b""
         try:

@@ -13,7 +13,7 @@ from bkctl.commands.grouping import OptionGroup
 from bkctl.commands.options import FromClock, option, parse_ts
 from bkctl.errors import UsageError
 from bkctl.store.datadir.last_write import last_write
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 
 class Window(OptionGroup, frozen=True, dict=True):

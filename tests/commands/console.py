@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from bkctl.cli import app
 from bkctl.regions import pd
 from bkctl.regions.region import Region
-from bkctl.ui import log, redaction
+from bkctl.ui.terminal import log, redaction
 
 NO_HOME = "/nonexistent"
 

@@ -24,7 +24,7 @@ def staying(mode: str, **options: object) -> Listener:
 
 def main() -> None:
     from bkctl.cli import app
-    from bkctl.ui import progress
+    from bkctl.ui.progress import listeners as progress
 
     progress.make_listener = staying  # type: ignore[assignment]
     print("ready", flush=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.ui.output import exact
+from bkctl.ui.terminal.output import exact
 from examples.tikv_store import TikvStore
 from tests.commands.console import Outcome, bkctl
 from tests.oracles import read_oracle, require_shared

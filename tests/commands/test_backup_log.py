@@ -9,7 +9,7 @@ import pytest
 
 from bkctl.commands.backup_log import log_errors
 from bkctl.repository.backup_dir.report import RangeError
-from bkctl.ui import log
+from bkctl.ui.terminal import log
 
 ERRORS = [
     *(RangeError(region, b"a", b"b", "io", "the disk is gone") for region in (7, 3, 3)),

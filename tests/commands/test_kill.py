@@ -148,8 +148,8 @@ def signalled(before):
         return before(*args, **kwargs)
     return act
 
-import bkctl.ui.output
-bkctl.ui.output.print_json = signalled(bkctl.ui.output.print_json)
+import bkctl.ui.terminal.output
+bkctl.ui.terminal.output.print_json = signalled(bkctl.ui.terminal.output.print_json)
 processes.end_all = signalled(processes.end_all)
 from bkctl.__main__ import main
 main()

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError, Report
-from bkctl.ui.output import exact
+from bkctl.ui.terminal.output import exact
 from tests.commands.console import bkctl
 from tests.commands.test_kill import let_run, wait_until_gone
 from tests.merge.chains import END, WEEK, shared_chain

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.maintain.fetch.progress import FetchProgress
-from bkctl.ui.transfer import TransferLine
+from bkctl.ui.progress.transfer import TransferLine
 from examples.make_store import END_TS, MID_TS
 from tests.commands.console import bkctl
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.ui.metrics_file import read_samples
+from bkctl.ui.metrics.metrics_file import read_samples
 from examples.make_store import END_TS, MID_TS, make_store
 from tests.backup.helpers import backup
 from tests.commands.console import Outcome, bkctl, process

@@ -18,7 +18,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.storage.url import open_storage, parse_storage
-from bkctl.ui.metrics_file import Samples, read_samples
+from bkctl.ui.metrics.metrics_file import Samples, read_samples
 from examples.tikv_store import TikvStore
 from tests.commands.console import NO_HOME, Outcome, bkctl, process, write_map
 from tests.soak import some

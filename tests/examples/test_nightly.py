@@ -15,8 +15,8 @@ import pytest
 from bkctl.cli import app
 from bkctl.commands.config import load_config
 from bkctl.regions import pd
-from bkctl.ui.metrics import FAMILIES
-from bkctl.ui.task_metrics import TASK_FAMILIES
+from bkctl.ui.metrics.backup_metrics import FAMILIES
+from bkctl.ui.metrics.task_metrics import TASK_FAMILIES
 from tests.commands.console import NO_HOME
 from tests.conftest import SampleStore
 from tests.oracles import ROOT

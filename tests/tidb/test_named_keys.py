@@ -10,8 +10,8 @@ from bkctl.errors import UsageError
 from bkctl.tidb.schema.meta_reader import TableInfo, read_database, read_table
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.schema.table_names import TableNames
-from bkctl.ui import naming
-from bkctl.ui.keys import describe_key
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.keys import describe_key
 from tests.tidb.made import (
     eb,
     index,

@@ -1,8 +1,8 @@
 import pytest
 
 from bkctl.tidb.schema.table_info import Bits
-from bkctl.ui.answers import row_document, row_in_line, row_lines
-from bkctl.ui.output import UNLIMITED_WIDTH, Page
+from bkctl.ui.reports.key_values import row_document, row_in_line, row_lines
+from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import pytest
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.process.events import DoneRange, PhaseSeconds
-from bkctl.ui import log
-from bkctl.ui.json_progress import JsonListener
-from bkctl.ui.progress import make_listener
-from bkctl.ui.transfer import TransferLine
+from bkctl.ui.progress.json_progress import JsonListener
+from bkctl.ui.progress.listeners import make_listener
+from bkctl.ui.progress.transfer import TransferLine
+from bkctl.ui.terminal import log
 from tests.ui.runs import Clock, backup_range
 
 

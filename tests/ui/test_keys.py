@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.commands.keys import KeyFormat, parse_key
-from bkctl.ui.keys import describe_key, escape_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_key, escape_key, shorten_middle
 
 SIGN_BIT = 1 << 63
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.ui import log
-from bkctl.ui.lines import QuietStream
+from bkctl.ui.progress.lines import QuietStream
+from bkctl.ui.terminal import log
 from tests.ui.test_progress import Broken
 
 

@@ -15,8 +15,8 @@ from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts, PhaseSeconds
 from bkctl.repository.backup_dir.report import RangeCounts, RangeError, Report
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.ui.metrics import FAMILIES, RunMetrics
-from bkctl.ui.metrics_file import Samples, read_samples, write_metrics
+from bkctl.ui.metrics.backup_metrics import FAMILIES, RunMetrics
+from bkctl.ui.metrics.metrics_file import Samples, read_samples, write_metrics
 from tests.oracles import ROOT
 from tests.ui.runs import backup_range
 

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError, UsageError
-from bkctl.ui.metrics_file import check_metrics_file, read_samples, write_metrics
+from bkctl.ui.metrics.metrics_file import check_metrics_file, read_samples, write_metrics
 
 NO_ROOT = pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
 

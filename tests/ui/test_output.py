@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from bkctl.ui.output import (
+from bkctl.ui.terminal.output import (
     UNLIMITED_WIDTH,
     OutputRows,
     Page,

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.ui import log
-from bkctl.ui.lines import QuietStream, failure_line
-from bkctl.ui.output import Page, print_csv
-from bkctl.ui.printable import printable
-from bkctl.ui.progress import make_listener
+from bkctl.ui.progress.lines import QuietStream, failure_line
+from bkctl.ui.progress.listeners import make_listener
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.output import Page, print_csv
+from bkctl.ui.terminal.printable import printable
 from tests.commands.console import bkctl
 from tests.ui.runs import Clock, backup_range
 

@@ -6,9 +6,9 @@ import pytest
 
 from bkctl.errors import UsageError
 from bkctl.process.events import DoneRange, Listener
-from bkctl.ui.lines import QuietStream
-from bkctl.ui.live import RichListener
-from bkctl.ui.progress import PlainListener, make_listener
+from bkctl.ui.progress.lines import QuietStream
+from bkctl.ui.progress.listeners import PlainListener, make_listener
+from bkctl.ui.progress.live import RichListener
 from tests.ui.runs import Clock, backup_range
 
 MODES = ["rich", "plain", "none"]

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import bkctl
-from bkctl.ui import redaction
-from bkctl.ui.keys import describe_key, with_names
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.keys import describe_key, with_names
 
 PACKAGE = Path(bkctl.__file__).parent
 # The hardest to tell from a number: it has no letter.

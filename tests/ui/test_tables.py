@@ -4,8 +4,8 @@ from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
-from bkctl.ui.output import UNLIMITED_WIDTH, Page
-from bkctl.ui.tables import KeyRangeCell, MapProblem, print_plan, print_problems
+from bkctl.ui.reports.plans import KeyRangeCell, MapProblem, print_plan, print_problems
+from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
 HERE, THERE = Peer(1, 1), Peer(2, 4)
 
@@ -68,7 +68,7 @@ def test_skipped_regions_are_grouped_by_reason(capsys: pytest.CaptureFixture[str
 def test_a_long_plan_is_aligned_in_portions_and_has_one_head(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.ui.tables._PORTION", 3)
+    monkeypatch.setattr("bkctl.ui.reports.plans._PORTION", 3)
     keys = [b"", *(b"k" * min(n, 4) + b"%02d" % n for n in range(1, 10)), b""]
     lines = shown(capsys, *(region(n + 1, keys[n], keys[n + 1]) for n in range(10)))
     assert len(lines) == 1 + 2 * 10 + 1

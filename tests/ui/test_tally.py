@@ -1,6 +1,6 @@
 import pytest
 
-from bkctl.ui.tally import ProgressCounters
+from bkctl.ui.progress.counters import ProgressCounters
 from tests.ui.runs import Clock, backup_range
 
 

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from typing import IO, TYPE_CHECKING, TextIO, cast
 
-from bkctl.ui.lines import QuietStream
-from bkctl.ui.periodic import PERIOD_SECONDS
-from bkctl.ui.progress import is_screen
+from bkctl.ui.progress.lines import QuietStream
+from bkctl.ui.progress.listeners import is_screen
+from bkctl.ui.progress.periodic import PERIOD_SECONDS
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

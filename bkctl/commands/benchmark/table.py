@@ -13,8 +13,8 @@ from bkctl.commands.benchmark.results import (
     Ratio,
     Result,
 )
-from bkctl.ui.human import format_count, format_size
-from bkctl.ui.output import Page
+from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.output import Page
 
 _LEFT = ("tool", "backup", "codec")
 _MIB = 1 << 20

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.repository.backupmeta.key_set import KeyRange
-from bkctl.ui.backups import facts_of, shown_keys
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.keys import with_names
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
+from bkctl.ui.reports.backups import facts_of, shown_keys
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.keys import with_names
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange

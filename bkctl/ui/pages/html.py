@@ -15,8 +15,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl import __version__
-from bkctl.ui.printable import printable
-from bkctl.ui.redaction import text as redacted
+from bkctl.ui.terminal.printable import printable
+from bkctl.ui.terminal.redaction import text as redacted
 
 _HEAD = """<!DOCTYPE html>
 <html lang="en"><head><meta charset="utf-8">

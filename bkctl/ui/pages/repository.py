@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.repository.catalog.summary import BackupState
-from bkctl.ui.catalogs import troubles_of
-from bkctl.ui.human import format_count, format_duration, format_size
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import ChartColumn
 from bkctl.ui.pages.timeline import Timeline, day_of
+from bkctl.ui.reports.catalogs import troubles_of
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.chain import ChainNode

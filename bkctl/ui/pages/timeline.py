@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import compose, physical_ms, to_datetime
 from bkctl.repository.catalog.summary import BackupState
-from bkctl.ui.human import format_count, format_size
 from bkctl.ui.pages.html import Bar, BarSpan, to_minute
+from bkctl.ui.terminal.human import format_count, format_size
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.summary import BackupSummary

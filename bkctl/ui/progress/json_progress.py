@@ -8,9 +8,9 @@ from msgspec.structs import asdict
 
 from bkctl.process.events import DoneRange, JobRange
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui import log
-from bkctl.ui.lines import failure_line
-from bkctl.ui.periodic import PeriodicListener
+from bkctl.ui.progress.lines import failure_line
+from bkctl.ui.progress.periodic import PeriodicListener
+from bkctl.ui.terminal import log
 
 
 class JsonListener(PeriodicListener):

@@ -19,8 +19,8 @@ from bkctl.codec.tso import format_ts
 from bkctl.repository.read.chain_reader import Answer, KeyState
 from bkctl.repository.read.row_decoder import Entry
 from bkctl.tidb.schema.table_info import Bits
-from bkctl.ui.keys import describe_key, shorten_middle
-from bkctl.ui.output import UNLIMITED_WIDTH, Page
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
 
 if TYPE_CHECKING:
     from bkctl.repository.read.row_decoder import Row

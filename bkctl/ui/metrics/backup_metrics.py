@@ -14,8 +14,8 @@ from bkctl.codec.tso import physical_ms
 from bkctl.errors import KINDS
 from bkctl.process.events import DoneRange, OperationCounts
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
-from bkctl.ui.outcome import CommandOutcome
+from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.metrics.outcome import CommandOutcome
 
 # As TiKV's: from 10 ms and from 4 KiB, doubling.
 SECONDS_BUCKETS = tuple(0.01 * 2**power for power in range(16))

@@ -17,17 +17,17 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key, with_raw_keys
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import Gap, Skipped
-from bkctl.ui.columns import (
+from bkctl.ui.terminal.columns import (
     MIN_KEY_WIDTH,
     TextColumn,
     key_columns,
     key_width,
     print_columns,
 )
-from bkctl.ui.columns import KeyRangeCell as KeyRangeCell
-from bkctl.ui.human import format_count, format_size
-from bkctl.ui.keys import describe_key, shorten_middle
-from bkctl.ui.output import Page
+from bkctl.ui.terminal.columns import KeyRangeCell as KeyRangeCell
+from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.output import Page
 
 _MAX_LISTED = 10
 # Rows that are laid out together.

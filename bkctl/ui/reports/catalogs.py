@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.ui import redaction
-from bkctl.ui.backups import describe_window, summary_document
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.rows import Row, print_rows
+from bkctl.ui.reports.backups import describe_window, summary_document
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.rows import Row, print_rows
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.chain import ChainNode
     from bkctl.repository.catalog.listing import Catalog
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _MAX_LEAD = 32 * 3
 # Backups that follow each other, with none beside them, stand below each other from there on.

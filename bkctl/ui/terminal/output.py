@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from bkctl.ui import quiet, redaction
-from bkctl.ui.printable import printable
+from bkctl.ui.terminal import quiet, redaction
+from bkctl.ui.terminal.printable import printable
 
 # Wider than any line: nothing is cut where no screen asks for it.
 UNLIMITED_WIDTH = 1 << 30

@@ -15,8 +15,9 @@ import re
 
 from bkctl.codec.escaped import escaped
 from bkctl.tidb.tablecodec import table_of
-from bkctl.ui import naming, redaction
-from bkctl.ui.printable import printable
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.printable import printable
 
 _NUMBER_SIZE = 8
 _SIGN_BIT = 1 << 63

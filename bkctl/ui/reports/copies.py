@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from bkctl.maintain.copy.copy import Copied, CopyResult, CopyState
-from bkctl.ui.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 if TYPE_CHECKING:
     from bkctl.maintain.copy.plan import CopyRequest
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _MAX_FINDINGS = 20
 _WORDS = {CopyState.PRESENT: "there already", CopyState.PLANNED: "would be copied"}

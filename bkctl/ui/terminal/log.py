@@ -22,8 +22,9 @@ from enum import Enum
 from pathlib import Path
 
 from bkctl.errors import UsageError
-from bkctl.ui import naming, quiet, redaction
-from bkctl.ui.printable import printable
+from bkctl.ui.terminal import quiet, redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.printable import printable
 
 _BEGINNINGS = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: "}
 
@@ -136,7 +137,7 @@ def _with_names(message: str) -> str:
     """The message with the names of tables behind their keys, once a command knows them."""
     if not naming.is_known():
         return message
-    from bkctl.ui.keys import with_names
+    from bkctl.ui.terminal.keys import with_names
 
     return with_names(message)
 

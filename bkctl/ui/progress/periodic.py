@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.ui.tally import ProgressCounters
+from bkctl.ui.progress.counters import ProgressCounters
 
 PERIOD_SECONDS = 10.0
 

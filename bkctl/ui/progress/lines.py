@@ -7,9 +7,9 @@ import io
 from typing import TextIO
 
 from bkctl.process.events import JobRange
-from bkctl.ui import log, redaction
-from bkctl.ui.keys import describe_key, shorten_middle
-from bkctl.ui.printable import printable
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.printable import printable
 
 _MAX_SHOWN_KEY = 60
 # What writing to a closed, full or torn-down stream raises.

@@ -9,10 +9,10 @@ from msgspec.structs import asdict
 from bkctl.codec.tso import format_ts
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, time_of
 from bkctl.repository.retention.prune import Decision, DirectoryKind, PrunePlan
-from bkctl.ui import redaction
-from bkctl.ui.human import format_count, format_size
-from bkctl.ui.output import Page
-from bkctl.ui.redaction import key_in_hex
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.output import Page
+from bkctl.ui.terminal.redaction import key_in_hex
 
 _BACKUPS = (DirectoryKind.BACKUP, DirectoryKind.DAMAGED)
 _RUNS = (DirectoryKind.LEFTOVER, DirectoryKind.HALF_DELETED)

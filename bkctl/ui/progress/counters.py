@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from bkctl.process.events import JobRange
-from bkctl.ui.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 
 class RangeInWork(Struct):

@@ -11,9 +11,9 @@ from itertools import repeat, zip_longest
 
 from msgspec import Struct
 
-from bkctl.ui import redaction
-from bkctl.ui.keys import describe_key, shorten_middle
-from bkctl.ui.output import Page
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.output import Page
 
 MIN_KEY_WIDTH = 12
 _SPACE = "  "

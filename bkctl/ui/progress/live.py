@@ -12,10 +12,10 @@ from rich.table import Table
 from rich.text import Text
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.keys import describe_key, shorten_middle
-from bkctl.ui.lines import QuietStream, failure_line
-from bkctl.ui.tally import ProgressCounters, RangeInWork
+from bkctl.ui.progress.counters import ProgressCounters, RangeInWork
+from bkctl.ui.progress.lines import QuietStream, failure_line
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.keys import describe_key, shorten_middle
 
 _REFRESHES_PER_SECOND = 4
 _BAR_WIDTH = 30

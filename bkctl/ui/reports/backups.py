@@ -10,17 +10,17 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backupmeta.br_compat import reader_of
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
-from bkctl.ui import redaction
-from bkctl.ui.human import format_count, format_duration, format_names, format_size
-from bkctl.ui.keys import describe_key, shorten_middle, with_names
-from bkctl.ui.printable import printable
-from bkctl.ui.redaction import names
-from bkctl.ui.rows import Row, print_rows
+from bkctl.ui.terminal import redaction
+from bkctl.ui.terminal.human import format_count, format_duration, format_names, format_size
+from bkctl.ui.terminal.keys import describe_key, shorten_middle, with_names
+from bkctl.ui.terminal.printable import printable
+from bkctl.ui.terminal.redaction import names
+from bkctl.ui.terminal.rows import Row, print_rows
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.file_stats import Totals
     from bkctl.repository.read.details import BackupDetails
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _MAX_LISTED = 20
 _MAX_KEY = 40

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.redaction import MARK
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.redaction import MARK
 
 if TYPE_CHECKING:
     from bkctl.export.model.report import ExportReport
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _MAX_SHOWN = 50
 

@@ -14,10 +14,10 @@ from typing import TextIO
 
 from bkctl.errors import UsageError
 from bkctl.process.events import JobRange, Listener, Listeners
-from bkctl.ui import log, quiet
-from bkctl.ui.json_progress import JsonListener
-from bkctl.ui.lines import OnlyRecorded, QuietStream, failure_line
-from bkctl.ui.periodic import PeriodicListener
+from bkctl.ui.progress.json_progress import JsonListener
+from bkctl.ui.progress.lines import OnlyRecorded, QuietStream, failure_line
+from bkctl.ui.progress.periodic import PeriodicListener
+from bkctl.ui.terminal import log, quiet
 
 
 def make_listener(
@@ -46,7 +46,7 @@ def make_listener(
     if mode == "none" or stream is None:  # a closed stderr is None
         return Listener()
     if mode == "rich" or (mode == "auto" and is_screen(stream)):
-        from bkctl.ui.live import RichListener
+        from bkctl.ui.progress.live import RichListener
 
         live = RichListener(QuietStream(stream), clock, says_why=says_why)
         recorded = PlainListener(OnlyRecorded(), clock, says_why=says_why)

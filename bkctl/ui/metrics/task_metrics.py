@@ -6,8 +6,8 @@ from prometheus_client import Counter, Gauge
 
 from bkctl.errors import KINDS
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.command_metrics import CommandMetrics, MetricFamily
-from bkctl.ui.outcome import CommandOutcome
+from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
+from bkctl.ui.metrics.outcome import CommandOutcome
 
 TASK_FAMILIES = (
     MetricFamily("runs_total", Counter, "Runs, by how they ended.", ("status",)),

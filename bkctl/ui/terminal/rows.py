@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
 
-from bkctl.ui.printable import printable
+from bkctl.ui.terminal.printable import printable
 
 if TYPE_CHECKING:
-    from bkctl.ui.output import Page
+    from bkctl.ui.terminal.output import Page
 
 _SPACE = "  "
 _LEFT = ("backup", "state", "kind", "br", "cf", "keys from", "keys to", "file", "tags")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from bkctl.repository.backup_dir.report import Report
-from bkctl.ui.human import format_count, format_duration, format_size
-from bkctl.ui.output import Page
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page
 
 
 def print_outcome(page: Page, report: Report) -> None:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from bkctl.process.events import Listener
-from bkctl.ui.metrics_file import Samples, continued
+from bkctl.ui.metrics.metrics_file import Samples, continued
 
 PREFIX = "bkctl_"
 _LAST_SUCCESS = "last_success_"

@@ -1,0 +1,1 @@
+"""Write Prometheus metrics about a run."""

@@ -1,0 +1,1 @@
+"""Format the result of each command as text and as JSON."""

@@ -1,0 +1,1 @@
+"""Write text, tables, JSON and log messages safely."""
