@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+from bkctl.bench.results import parse_findings
 from bkctl.commands import options
-from bkctl.commands.benchmark.results import parse_findings
 from bkctl.commands.output_options import Output
 from bkctl.commands.raw_options import Raw
 from bkctl.commands.region_options import RegionMapFrom
@@ -21,9 +21,9 @@ from bkctl.process.files.small import read_small
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.commands.benchmark.progress import SilentWatcher
-    from bkctl.commands.benchmark.results import Findings
-    from bkctl.commands.benchmark.run import OwnStore
+    from bkctl.bench.progress import SilentWatcher
+    from bkctl.bench.results import Findings
+    from bkctl.bench.run import OwnStore
 
 HELP = """\
 Makes stores of short values, long values, cold ones of both, many versions, mixed lengths, small
@@ -121,8 +121,8 @@ def bench(
     answer: Output,
 ) -> None:
     """Measure, and show what was found."""
-    from bkctl.commands.benchmark.run import BenchRequest, run_bench
-    from bkctl.commands.benchmark.stores import KINDS
+    from bkctl.bench.run import BenchRequest, run_bench
+    from bkctl.bench.stores import KINDS
 
     for path in (output, chart, page):
         _check_writable(path)
@@ -168,7 +168,7 @@ def _job_counts(text: str) -> tuple[int, ...]:
 
 
 def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw) -> OwnStore:
-    from bkctl.commands.benchmark.run import OwnStore
+    from bkctl.bench.run import OwnStore
 
     raw.family()
     window.check()
@@ -183,7 +183,7 @@ def _own_store(db: Path | None, region_map: str | None, window: Window, raw: Raw
 
 
 def _watcher(mode: str) -> SilentWatcher:
-    from bkctl.commands.benchmark.progress import make_watcher
+    from bkctl.bench.progress import make_watcher
 
     return make_watcher(mode, sys.stderr, options.notify)
 
@@ -208,7 +208,7 @@ def _read(path: Path) -> str:
 
 
 def _check_page(page: Path) -> None:
-    from bkctl.commands.benchmark.table import BEGIN, END, parts
+    from bkctl.bench.table import BEGIN, END, parts
 
     if parts(_read(page)) is None:
         raise UsageError(f"{page}: the tables' place is not marked; add lines {BEGIN} and {END}")
@@ -232,8 +232,8 @@ def _show(
     *,
     as_json: bool,
 ) -> None:
-    from bkctl.commands.benchmark.chart import draw
-    from bkctl.commands.benchmark.table import print_findings, put_into
+    from bkctl.bench.chart import draw
+    from bkctl.bench.table import print_findings, put_into
 
     with users_own_files():
         if output is not None:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.commands.benchmark import measure
-from bkctl.commands.benchmark.measure import CommandFailedError, run_measured
+from bkctl.bench import measure
+from bkctl.bench.measure import CommandFailedError, run_measured
 
 MIB = 1 << 20
 
@@ -101,7 +101,7 @@ def test_an_interrupt_leaves_no_process(tmp_path: Path, monkeypatch: pytest.Monk
     def popen(*args: object, **kwargs: object) -> Interrupted:
         return Interrupted(*args, **kwargs, close_fds=False)  # type: ignore[call-overload,no-any-return]
 
-    monkeypatch.setattr("bkctl.commands.benchmark.measure.subprocess.Popen", popen)
+    monkeypatch.setattr("bkctl.bench.measure.subprocess.Popen", popen)
     with contextlib.closing(os.fdopen(reader, "rb")) as pipe:
         with pytest.raises(KeyboardInterrupt):
             run_measured("it", python(script), tmp_path)

@@ -8,15 +8,15 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bkctl.commands.benchmark.chart import draw
-from bkctl.commands.benchmark.results import (
+from bkctl.bench.chart import draw
+from bkctl.bench.results import (
     BenchmarkRun,
     BenchmarkStore,
     Findings,
     Result,
     parse_findings,
 )
-from bkctl.commands.benchmark.table import BEGIN, END, markdown, parts, put_into
+from bkctl.bench.table import BEGIN, END, markdown, parts, put_into
 from bkctl.errors import UsageError
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from bkctl.backup.dispatch.unchanged_files import find_changes
-from bkctl.commands.benchmark import stores
-from bkctl.commands.benchmark.stores import (
+from bkctl.bench import stores
+from bkctl.bench.stores import (
     END_TS,
     INCREMENT_TS,
     KINDS,

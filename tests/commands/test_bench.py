@@ -11,10 +11,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bkctl.commands.benchmark.measure import CommandFailedError, Measured, run_measured
-from bkctl.commands.benchmark.results import parse_findings
-from bkctl.commands.benchmark.stores import END_TS, INCREMENT_TS, KINDS, make_store, region_map_of
-from bkctl.commands.benchmark.table import BEGIN, END
+from bkctl.bench.measure import CommandFailedError, Measured, run_measured
+from bkctl.bench.results import parse_findings
+from bkctl.bench.stores import END_TS, INCREMENT_TS, KINDS, make_store, region_map_of
+from bkctl.bench.table import BEGIN, END
 from examples.make_store import make_store as make_sample
 from tests.bench.peers import write_directory_peers, write_refscan, write_script
 from tests.commands.console import Outcome, bkctl
@@ -68,7 +68,7 @@ def here(monkeypatch: pytest.MonkeyPatch) -> None:
         return Measured(wall=1.0, cpu=1.0, peak=10 << 20, stdout=done.stdout)
 
     for module in ("run", "contest"):
-        monkeypatch.setattr(f"bkctl.commands.benchmark.{module}.run_measured", measured)
+        monkeypatch.setattr(f"bkctl.bench.{module}.run_measured", measured)
 
 
 def contents(tmp_path: Path) -> list[str]:

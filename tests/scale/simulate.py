@@ -33,8 +33,8 @@ from bkctl.backup.model.key_coverage import cover_of
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
+from bkctl.bench.stores import END_TS, KINDS, make_store
 from bkctl.codec.memcomparable import encode
-from bkctl.commands.benchmark.stores import END_TS, KINDS, make_store
 from bkctl.process.events import Listener
 from bkctl.regions import pd
 from bkctl.regions.plan import make_plan

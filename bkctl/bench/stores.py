@@ -21,10 +21,10 @@ from pathlib import Path
 import numpy as np
 from msgspec import Struct
 
+from bkctl.bench import mixed_rows
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings
 from bkctl.codec.tso import compose
-from bkctl.commands.benchmark import mixed_rows
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.version_batch import with_timestamps
 from bkctl.sst.write.writer import Compression, SstWriter

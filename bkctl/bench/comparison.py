@@ -20,10 +20,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.bench.measure import CommandFailedError, Measured, run_measured
+from bkctl.bench.results import BKCTL, FULL, INCREMENTAL, READ_ALL, BenchmarkRun
+from bkctl.bench.stores import region_map_of
 from bkctl.codec.memcomparable import encode
-from bkctl.commands.benchmark.measure import CommandFailedError, Measured, run_measured
-from bkctl.commands.benchmark.results import BKCTL, FULL, INCREMENTAL, READ_ALL, BenchmarkRun
-from bkctl.commands.benchmark.stores import region_map_of
 from bkctl.errors import BkctlError, UsageError
 
 REFSCAN, LDB, TAR = "refscan", "ldb", "tar"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from bkctl.commands.benchmark.results import (
+from bkctl.bench.results import (
     FULL,
     INCREMENTAL,
     READ_ALL,

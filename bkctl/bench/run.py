@@ -21,16 +21,16 @@ from typing import Protocol
 from msgspec import Struct
 
 from bkctl import __version__
-from bkctl.commands.benchmark.contest import (
+from bkctl.bench.comparison import (
     BenchmarkInput,
     Contestant,
     ToolResult,
     contestants,
     find_peers,
 )
-from bkctl.commands.benchmark.measure import CommandFailedError, run_measured
-from bkctl.commands.benchmark.results import BKCTL, FULL, BenchmarkStore, Findings, Result
-from bkctl.commands.benchmark.stores import (
+from bkctl.bench.measure import CommandFailedError, run_measured
+from bkctl.bench.results import BKCTL, FULL, BenchmarkStore, Findings, Result
+from bkctl.bench.stores import (
     END_TS,
     INCREMENT_TS,
     StoreKind,

@@ -7,7 +7,7 @@ from xml.sax.saxutils import escape
 
 from msgspec import Struct
 
-from bkctl.commands.benchmark.results import BKCTL, FULL, Findings, Result
+from bkctl.bench.results import BKCTL, FULL, Findings, Result
 
 _WIDTH, _LEFT, _RIGHT = 840, 250, 70
 _BAR, _GAP, _TOP, _BOTTOM = 15, 12, 64, 40

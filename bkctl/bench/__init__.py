@@ -1,0 +1,1 @@
+"""Measure backup speed against other tools (`bkctl bench`)."""

@@ -1,1 +1,0 @@
-"""Measures how fast backups are here: makes stores, runs bkctl and its peers in turn, reports."""
