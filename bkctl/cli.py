@@ -21,11 +21,11 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
-from bkctl.commands.command_help import write_help, written_argument
-from bkctl.commands.config import value_origin, warn_of_variables
-from bkctl.commands.endings import UNWINDING, exit_code_of
-from bkctl.commands.grouping import flattened
-from bkctl.commands.values import understand
+from bkctl.commands.framework.config_file import value_origin, warn_of_variables
+from bkctl.commands.framework.help import write_help, written_argument
+from bkctl.commands.framework.option_groups import flattened
+from bkctl.commands.parsing.scalars import understand
+from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.errors import BkctlError
 from bkctl.process import interrupts
 from bkctl.process.files.access import private_files
@@ -76,10 +76,33 @@ COMMANDS = {
     "unpin": "Unpin backups: bkctl prune may remove them again.",
     "verify": "Prove backups whole: the newest one, those that are named, or --all.",
 }
+_MODULES = {
+    "backup": "bkctl.commands.backup.command",
+    "bench": "bkctl.commands.bench",
+    "completion": "bkctl.commands.query.completion",
+    "copy": "bkctl.commands.repo.copy",
+    "delete": "bkctl.commands.repo.delete",
+    "export": "bkctl.commands.restore.export",
+    "get": "bkctl.commands.query.get",
+    "list": "bkctl.commands.query.list",
+    "merge": "bkctl.commands.repo.merge",
+    "pin": "bkctl.commands.repo.pin",
+    "prune": "bkctl.commands.repo.prune",
+    "ranges": "bkctl.commands.backup.ranges",
+    "regions": "bkctl.commands.query.regions",
+    "restore": "bkctl.commands.restore.command",
+    "scan": "bkctl.commands.query.scan",
+    "seal": "bkctl.commands.backup.seal",
+    "show": "bkctl.commands.query.show",
+    "tag": "bkctl.commands.repo.tag",
+    "tso": "bkctl.commands.query.tso",
+    "unpin": "bkctl.commands.repo.unpin",
+    "verify": "bkctl.commands.repo.verify",
+}
 """All commands, and what each is for: the first line of its help."""
 
 WATCHED = frozenset({"copy", "export", "merge", "prune", "restore", "verify"})
-"""Those that `bkctl.commands.tasks` watches over."""
+"""Those that `bkctl.commands.runtime.command_reporting` watches over."""
 
 
 class BkctlGroup(TyperGroup):
@@ -117,7 +140,7 @@ class BkctlGroup(TyperGroup):
 
     def _complete(self, ctx: Any, arguments: list[str]) -> None:
         """Answer a shell that asks what may stand where the cursor is."""
-        from bkctl.commands.candidates import answer
+        from bkctl.commands.query.completion_candidates import answer
 
         typer.echo(answer(ctx, self, arguments), nl=False)
         ctx.exit()
@@ -175,7 +198,7 @@ class BkctlCommand(TyperCommand):
         try:
             if self.name not in WATCHED:
                 return super().invoke(ctx)
-            from bkctl.commands.tasks import watched_over
+            from bkctl.commands.runtime.command_reporting import watched_over
 
             with watched_over(ctx):
                 return super().invoke(ctx)
@@ -310,9 +333,9 @@ def _show_version(wanted: bool) -> None:
 
 def _command(name: str) -> Any:
     """A command as Typer makes it of the function that its module names like itself."""
-    from bkctl.commands.log_options import with_log_options
+    from bkctl.commands.options.logging import with_log_options
 
-    module = importlib.import_module(f"bkctl.commands.{name}")
+    module = importlib.import_module(_MODULES[name])
     function = getattr(module, name if name != "list" else "list_")
     alone = _typer()
     settings = getattr(module, "CONTEXT", None)
@@ -322,7 +345,7 @@ def _command(name: str) -> Any:
     )
     command = typer.main.get_command(alone)
     if name in WATCHED:
-        from bkctl.commands.tasks import with_watch_options
+        from bkctl.commands.runtime.command_reporting import with_watch_options
 
         command = with_watch_options(command, _typer())
     return with_log_options(command, _typer())

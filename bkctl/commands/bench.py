@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.bench.results import parse_findings
-from bkctl.commands import options
-from bkctl.commands.output_options import Output
-from bkctl.commands.raw_options import Raw
-from bkctl.commands.region_options import RegionMapFrom
-from bkctl.commands.window_options import Window
+from bkctl.commands.framework import declare as options
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.raw_kv import Raw
+from bkctl.commands.options.region_map import RegionMapFrom
+from bkctl.commands.options.time_range import Window
 from bkctl.errors import UsageError
 from bkctl.process.files.access import users_own_files
 from bkctl.process.files.small import read_small

@@ -11,7 +11,7 @@ from bkctl.backup.dispatch.lock_retry import Timeout
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.plan import replan
 from bkctl.backup.plan import tidb_safe_point as stored_safe_point
-from bkctl.commands.region_options import load_region_map
+from bkctl.commands.options.region_map import load_region_map
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.store.open_store import Source

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from bkctl.commands.backup_log import log_errors
+from bkctl.commands.backup.log import log_errors
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.ui.terminal import log
 

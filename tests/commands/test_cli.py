@@ -30,7 +30,7 @@ HEAVY = ("rocksdict", "numpy", "google", "rich", "bkctl.store.db.database", "bkc
 CLIENTS = (
     *("pydantic", "rich", "requests", "google.cloud", "botocore", "grpc", "cryptography", "ssl"),
 )
-OTHERS = ("bkctl.commands.backup", "bkctl.commands.bench")
+OTHERS = ("bkctl.commands.backup.command", "bkctl.commands.bench")
 
 
 def raised_by(error: BaseException) -> int:

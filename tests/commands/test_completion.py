@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.cipher import METHODS
-from bkctl.commands.file_options import SstFiles
+from bkctl.commands.options.output_files import SstFiles
 from tests.commands.console import bkctl
 
 PROMPT = b"ready> "

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 
-from bkctl.commands.backup_options import BackupOptions
-from bkctl.commands.grouping import flattened
-from bkctl.commands.store_options import Recovery, SourceAccess
+from bkctl.commands.backup.options import BackupOptions
+from bkctl.commands.framework.option_groups import flattened
+from bkctl.commands.options.store import Recovery, SourceAccess
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.commands import hooks
-from bkctl.commands.hooks import run_hook
+from bkctl.commands.runtime import run_hooks as hooks
+from bkctl.commands.runtime.run_hooks import run_hook
 from bkctl.repository.backup_dir.report import RangeCounts, RangeError, Report
 
 

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import MAX_TSO, parse_timestamp
-from bkctl.commands import options
-from bkctl.commands.amounts import rate
-from bkctl.commands.jobs import default_jobs
-from bkctl.commands.key_options import KeyOptions
-from bkctl.commands.keys import KeyFormat, parse_key
-from bkctl.commands.raw_options import Raw
-from bkctl.commands.region_options import load_region_map
-from bkctl.commands.window_options import Window, check_clock
+from bkctl.commands.framework import declare as options
+from bkctl.commands.options.key_range import KeyOptions
+from bkctl.commands.options.raw_kv import Raw
+from bkctl.commands.options.region_map import load_region_map
+from bkctl.commands.options.time_range import Window, check_clock
+from bkctl.commands.parsing.keys import KeyFormat, parse_key
+from bkctl.commands.parsing.sizes_durations import rate
+from bkctl.commands.runtime.job_count import default_jobs
 from bkctl.errors import RegionMapError, UsageError
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from tests.commands.console import write_map

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from bkctl.cli import app
-from bkctl.commands.config import load_config
+from bkctl.commands.framework.config_file import load_config
 from bkctl.regions import pd
 from bkctl.ui.metrics.backup_metrics import FAMILIES
 from bkctl.ui.metrics.task_metrics import TASK_FAMILIES

@@ -18,7 +18,7 @@ from bkctl.backup.dispatch.local_executor import backup_workers
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
-from bkctl.commands.region_options import load_region_map
+from bkctl.commands.options.region_map import load_region_map
 from bkctl.process.events import Listener
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

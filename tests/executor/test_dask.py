@@ -24,7 +24,7 @@ from bkctl.backup.dask.scheduler import Scheduler
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
-from bkctl.commands.region_options import load_region_map
+from bkctl.commands.options.region_map import load_region_map
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.commands import export as command
+from bkctl.commands.restore import export as command
 from bkctl.repository.locking.owner import this_process
 from tests.backup.helpers import backup
 from tests.commands.console import bkctl

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.commands.keys import KeyFormat, parse_key
+from bkctl.commands.parsing.keys import KeyFormat, parse_key
 from bkctl.ui.terminal.keys import describe_key, escape_key, shorten_middle
 
 SIGN_BIT = 1 << 63

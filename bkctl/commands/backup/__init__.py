@@ -1,0 +1,1 @@
+"""The commands that take backups: backup, seal and ranges."""

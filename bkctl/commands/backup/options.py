@@ -1,0 +1,292 @@
+"""All options of `bkctl backup`, and the request that they come to."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+from bkctl.commands.backup.executors import DaskChoice, Executors
+from bkctl.commands.framework.declare import (
+    AllowGaps,
+    FromClock,
+    Jobs,
+    Progress,
+    ProgressMode,
+    RateLimit,
+    ReadAll,
+    bytes_a_second,
+    option,
+    required,
+)
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.gc import GarbageCollection
+from bkctl.commands.options.hooks import Hooks
+from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.raw_kv import RawOfVersion
+from bkctl.commands.options.region_map import RegionMapFrom, StoreId, region_map_loader
+from bkctl.commands.options.repository import Repository, WaitLock
+from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
+from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.time_range import Window, check_clock
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.parsing.sizes_durations import duration
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.backup.model.request import BackupRequest
+    from bkctl.store.open_store import SourceOptions
+
+
+class Following(OptionGroup, frozen=True):
+    """Incremental backups"""
+
+    incremental: Annotated[
+        bool,
+        option("--incremental", help="Take what changed since the newest backup in --storage."),
+    ] = False
+    full_every: Annotated[
+        str | None,
+        option(
+            "--full-every",
+            metavar="SPAN",
+            help="With --incremental: a full one once the last is that old, like 7d.",
+        ),
+    ] = None
+    read_all: ReadAll = False
+
+
+class Locks(OptionGroup, frozen=True):
+    """Locks of transactions"""
+
+    resolve_locks: Annotated[
+        bool | None,
+        option(
+            "--resolve-locks/--no-resolve-locks",
+            help="Resolve locks by how their transactions ended, where this store knows it; "
+            "with --pd the cluster ends those that their clients left. Default: of stores that no "
+            "process uses, without --pd.",
+        ),
+    ] = None
+    wait_locks: Annotated[
+        str | None,
+        option(
+            "--wait-locks", metavar="SPAN", help="Try locked ranges again for that long, like 30s."
+        ),
+    ] = None
+
+
+class Naming(OptionGroup, frozen=True):
+    """The backup"""
+
+    name: Annotated[
+        str | None,
+        option("--name", metavar="NAME", help="The backup's name; default: time and kind."),
+    ] = None
+    resume: Annotated[
+        bool,
+        option(
+            "--resume",
+            help="Continue an unfinished backup: of that --name, or --end-ts, or the last one "
+            "begun.",
+        ),
+    ] = False
+
+
+class Parts(OptionGroup, frozen=True):
+    """Parts on several machines"""
+
+    part: Annotated[
+        bool,
+        option(
+            "--part",
+            help="Take this store's part of a backup that the machines of other stores take parts "
+            "of, too; bkctl seal publishes it. All give the same --name, --end-ts and options.",
+        ),
+    ] = False
+    wait: Annotated[
+        str | None,
+        option(
+            "--wait",
+            metavar="SPAN",
+            help="With --part: wait that long, like 30m, for the parts that this one depends on.",
+        ),
+    ] = None
+
+    def check(self, window: Window) -> None:
+        """Raise UsageError where a part has no fixed end, or --wait no part."""
+        if not self.part:
+            if self.wait is not None:
+                raise UsageError("--wait is for --part; add that, or leave --wait out")
+            return
+        if window.ends_by_clock:
+            raise UsageError(
+                "--part needs an --end-ts that is the same on all machines: a TSO or a time, as in "
+                '--end-ts "$(date -u +%Y-%m-%dT%H:00:00Z)" for the last full hour'
+            )
+
+
+Pd = Annotated[
+    str | None,
+    option(
+        "--pd",
+        metavar="URL",
+        help="Ask this PD for the GC safe point, for the id of --keyspace NAME, with --region-map "
+        "pd for the regions, and for --resolve-locks; several, with commas, are asked in turn.",
+    ),
+]
+Schemas = Annotated[
+    bool | None,
+    option(
+        "--schemas/--no-schemas",
+        help="Tell br what tables of TiDB there are, for br restore full, db and table; default: "
+        "where there are any.",
+    ),
+]
+SkipDamaged = Annotated[
+    bool,
+    option(
+        "--skip-damaged",
+        help="Take what can be read of a damaged store, and say which keys cannot.",
+    ),
+]
+BatchSize = Annotated[
+    int | None,
+    option("--batch-size", metavar="N", min=1, help="Ranges a worker takes at a time."),
+]
+
+
+class BackupOptions(OptionGroup, frozen=True):
+    """Options"""
+
+    db: Dbs = None
+    more: More = None
+    region_map: RegionMapFrom = None
+    repository: Repository = Repository()
+    naming: Naming = Naming()
+    window: Window = Window()
+    following: Following = Following()
+    tables: Filter = None
+    schemas: Schemas = None
+    keys: KeysOfKeyspace = KeysOfKeyspace()
+    allow_gaps: AllowGaps = False
+    skip_damaged: SkipDamaged = False
+    pd: Pd = None
+    tls: TlsOptions = TlsOptions()
+    collection: GarbageCollection = GarbageCollection()
+    locks: Locks = Locks()
+    access: SourceAccess = SourceAccess()
+    store_id: StoreId = None
+    raw: RawOfVersion = RawOfVersion()
+    files: SstFiles = SstFiles()
+    jobs: Jobs = None
+    batch_size: BatchSize = None
+    rate_limit: RateLimit = None
+    parts: Parts = Parts()
+    executors: Executors = Executors()
+    wait_lock: WaitLock = None
+    encryption: Encryption = Encryption()
+    hooks: Hooks = Hooks()
+    group_readable: GroupReadable = False
+    progress: Progress = ProgressMode.AUTO
+    output: Output = Output()
+
+    @property
+    def regions_from(self) -> str:
+        """What --region-map says, or its default."""
+        return self.region_map or "store"
+
+    @property
+    def paths(self) -> list[str]:
+        """What was given as --db, and behind it."""
+        return [*(self.db or ()), *(self.more or ())]
+
+    def dask(self) -> DaskChoice | None:
+        """Which Dask does the work; None for this machine. Raises UsageError."""
+        return self.executors.choice(
+            db=self.paths,
+            wal_dir=self.access.wal_dir,
+            raft_dir=self.access.raft_dir,
+            jobs=self.jobs,
+            store_id=self.store_id,
+        )
+
+    def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
+        """What is asked for, of stores that `dask` has if there is one; raises UsageError."""
+        from bkctl.backup.dispatch.lock_retry import Timeout
+        from bkctl.backup.dispatch.resolve_locks import LivingCluster
+        from bkctl.backup.model.request import BackupRequest
+        from bkctl.backup.model.scope import Scope
+
+        window, keys, raw, pd, tls = self.window, self.keys, self.raw, self.pd, self.tls.make()
+        waits = _seconds("--wait-locks", self.locks.wait_locks)
+        stores = self._stores(dask)
+        read_window = keys.window_reader(is_raw=raw.raw)
+        first_key, last_key = (
+            keys.window_of(pd, tls, is_raw=raw.raw) if read_window is None else (b"", b"")
+        )
+        living = None if pd is None else LivingCluster(pd, tls)
+        is_asked_more = keys.has_name or self.regions_from == "pd" or bool(self.locks.resolve_locks)
+        return BackupRequest(
+            source=stores[0],
+            others=tuple(stores[1:]),
+            chooses=self.regions_from == "store",
+            allow_minority=self.access.allow_minority,
+            load_regions=region_map_loader(self.regions_from, self.store_id, pd, tls),
+            asks_pd=self.regions_from == "pd",
+            storage=self.repository.spec(),
+            scope=Scope(window.end, window.start, first_key, last_key, raw.raw, raw.family()),
+            start_by_clock=isinstance(window.start_ts, FromClock),
+            name=self.naming.name,
+            store_id=self.store_id,
+            compression=self.files.codec(),
+            sst_max_size=self.files.max_size(),
+            jobs=jobs,
+            batch_size=self.batch_size,
+            resume=self.naming.resume,
+            resume_newest=self.naming.resume and window.ends_by_clock,
+            incremental=self.following.incremental,
+            full_every=_seconds("--full-every", self.following.full_every),
+            gc_safe_point=self.collection.safe_point(living, is_asked_more=is_asked_more),
+            gc_hold=self.collection.hold(living),
+            wait_locks=None if waits is None else Timeout(waits),
+            wait_lock=self.wait_lock or 0,
+            resolve_locks=self._resolves_locks(stores, dask),
+            cluster=living,
+            cipher=self.encryption.cipher(),
+            read_all=self.following.read_all,
+            schemas=self.schemas,
+            tables=table_filter(self.tables),
+            allow_gaps=self.allow_gaps,
+            rate_limit=bytes_a_second(self.rate_limit),
+            read_window=read_window,
+            compared=self.compared(),
+        )
+
+    def _stores(self, dask: DaskChoice | None) -> list[SourceOptions]:
+        stores = self.access.openings(
+            required("--db", self.paths or None) if dask is None else dask.paths,
+            api_version=self.raw.api_number,
+            salvages=self.skip_damaged,
+            store_id=self.store_id,
+        )
+        if self.window.ends_by_clock and dask is None:
+            check_clock(store.path for store in stores)
+        if len(stores) > 1 or dask:
+            check_region_map(self.regions_from)
+        return stores
+
+    def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
+        """As it was asked for, or else of stores that nobody uses: nobody else will."""
+        from bkctl.store.datadir.layout import is_in_use
+
+        if self.locks.resolve_locks is not None:
+            return self.locks.resolve_locks
+        if dask or self.pd or self.parts.part or self.skip_damaged or self.raw.raw:
+            return False
+        return not any(is_in_use(store.path) for store in stores)
+
+
+def _seconds(name: str, text: str | None) -> int | None:
+    return None if text is None else duration(name, text)

@@ -1,0 +1,351 @@
+"""`bkctl ranges`: plans and shows what a backup would read; the dry run."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from msgspec import Struct, structs
+
+from bkctl.backup.model.scope import Scope
+from bkctl.backup.plan.open_stores import Opened
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.declare import ReadAll, option, required
+from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.raw_kv import RawOfVersion
+from bkctl.commands.options.region_map import (
+    RegionMapFrom,
+    StoreId,
+    load_region_map,
+    naming_region_map,
+    region_map_loader,
+)
+from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
+from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.options.time_range import Window
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.errors import BkctlError, UsageError
+from bkctl.store.datadir.store_ident import API_V1
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import OutputRows
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from bkctl import security
+    from bkctl.backup.model.request import WindowReader
+    from bkctl.backup.plan.build_plan import Regions
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.cluster.stores import Stores
+    from bkctl.regions.check import Mismatch
+    from bkctl.regions.plan import Plan
+    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.store.open_store import SourceOptions
+    from bkctl.tidb.schema.meta_reader import SchemaReader
+    from bkctl.tidb.table_filter import TableFilter
+
+    Choose = Callable[[SchemaReader], KeySet]
+
+HELP = """\
+Shown are the ranges in key order, the regions left out and why, and keys that no region covers.
+With --db, ranges that the store's own records contradict are told: a backup would fail them.
+With --db given more than once, the stores are one cluster: each region is read from the store whose
+raft log is the newest, and why is shown.
+With --db and --start-ts, ranges in which nothing was committed since are left out.
+Where the store has TiDB's schemas, keys of tables are shown by their names, and --filter takes only
+tables that fit, and what a backup of them needs besides.
+With --region-map FILE no store is needed: without --db, --store-id says whose regions to take, and
+without that all are.
+
+\b
+Example:
+  bkctl ranges --db /var/lib/tikv --region-map regions.json
+  bkctl ranges --region-map regions.json --store-id 4 --csv
+
+\b
+Exit codes: 0 planned; 1 failed; 2 bad option or unreadable input;
+129/130/143 interrupted.
+"""
+_MAX_SHOWN = 20
+_COLUMNS = (
+    "region_id",
+    "epoch_version",
+    "start_key",
+    "end_key",
+    "approximate_size",
+    "approximate_keys",
+)
+
+
+Pd = Annotated[
+    str | None,
+    option(
+        "--pd", metavar="URL", help="Ask this PD for the keyspace's id, and for --region-map pd."
+    ),
+]
+
+
+def ranges(
+    *,
+    db: Dbs = None,
+    more: More = None,
+    region_map: RegionMapFrom = None,
+    store_id: StoreId = None,
+    window: Window,
+    tables: Filter = None,
+    keys: KeysOfKeyspace,
+    pd: Pd = None,
+    tls: TlsOptions,
+    access: SourceAccess,
+    raw: RawOfVersion,
+    read_all: ReadAll = False,
+    csv: Annotated[bool, typer.Option("--csv", help="Print the ranges as CSV on stdout.")] = False,
+    output: Output,
+) -> None:
+    """Plan a backup and show it."""
+    if output.json and csv:
+        raise UsageError("--json and --csv exclude each other; choose one")
+    db = [*(db or ()), *(more or ())]
+    choice = region_map or ("store" if db else required("--region-map", region_map))
+    scope = Scope(window.end, window.start, is_raw=raw.raw, family=raw.family())
+    opening = access.openings(db, api_version=raw.api_number)
+    if len(opening) > 1:
+        check_region_map(choice)
+    secured = tls.make()
+    choose = _choice_of(table_filter(tables), keys.window_reader(is_raw=raw.raw))
+    if choose is not None and (raw.raw or not opening):
+        raise UsageError("names of tables go by the schemas in a store of TiDB; give it with --db")
+    if not keys.named:
+        start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
+        scope = structs.replace(scope, start_key=start_key, end_key=end_key)
+    with (
+        naming_region_map(choice),
+        _opened(opening, scope, choice, access.allow_minority) as opened,
+    ):
+        version = (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
+        scope = scope.of_version(version)
+        shown = _make_plan(choice, opened, store_id, scope, pd, secured)
+        if opened is not None and not raw.raw and (choose or not (output.json or csv)):
+            shown = _with_tables(shown, opened.stores, window.end, choose, opening[0].work_dir)
+        if opened is not None and window.start and not raw.raw and not read_all:
+            from bkctl.backup.plan.build_plan import plan_changes
+
+            plan = plan_changes(shown.plan, opened.stores, window.start, window.end)
+            shown = structs.replace(shown, plan=plan)
+    _show(shown, scope, output.json, csv)
+
+
+@contextlib.contextmanager
+def _opened(
+    opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
+) -> Iterator[Opened | None]:
+    """The stores, if any are given, refused for the reasons a backup would refuse them."""
+    if not opening:
+        yield None
+        return
+    from bkctl.cluster.stores import open_stores
+
+    def open_them() -> Stores:
+        stores = open_stores(opening, chooses=choice == "store", allow_minority=allow_minority)
+        try:
+            stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
+        except BaseException:
+            stores.close()
+            raise
+        return stores
+
+    with Opened(open_them) as opened:
+        yield opened
+
+
+class _Shown(Struct, frozen=True):
+    """What is shown: a plan, the ranges of it that the stores are not to be read for, and where
+    the regions stand; `chosen` are the stores' ids and why, by region, if they were chosen.
+    """
+
+    plan: Plan
+    refused: list[Mismatch]
+    plain: bool
+    regions: Regions
+    replica_statuses: tuple[ReplicaStatus, ...] = ()
+    chosen: dict[int, tuple[int, str]] | None = None
+
+
+def _make_plan(
+    choice: str,
+    opened: Opened | None,
+    asked_id: int | None,
+    scope: Scope,
+    pd: str | None,
+    tls: security.Tls | None,
+) -> _Shown:
+    store_id, keys, plain = asked_id, (scope.start_key, scope.end_key), scope.has_plain_keys
+    if store_id is None and opened is not None:
+        store_id = opened.stores.ident.store_id or None
+    from bkctl.backup.plan.build_plan import Regions, plan_regions
+    from bkctl.backup.plan.replan import Wanted, plan_and_check
+
+    if opened is None:
+        region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
+        regions = Regions(region_map, tuple(without_data))
+        return _Shown(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
+    load = region_map_loader(choice, asked_id, pd, tls)
+    found = plan_and_check(opened, Wanted(load, keys, store_id, plain, choice == "pd"))
+    stores = opened.stores
+    for note in found.notes:
+        log.info("planned", note)
+    return _Shown(
+        found.plan,
+        list(found.refused),
+        plain,
+        found.regions,
+        stores.replica_statuses,
+        stores.chosen(),
+    )
+
+
+def _choice_of(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
+    """What finds the keys that are asked for by the names of tables; None if none are."""
+    if wanted is None and read_window is None:
+        return None
+
+    def choose(schemas: SchemaReader) -> KeySet:
+        from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
+        from bkctl.repository.read.table_key_ranges import keys_to_back_up
+
+        keys = ALL_KEYS if wanted is None else keys_to_back_up(schemas, wanted)
+        if read_window is not None:
+            keys &= KeySet.of([KeyRange(*read_window(schemas))])
+        return keys
+
+    return choose
+
+
+def _with_tables(
+    shown: _Shown, stores: Stores, end_ts: int, choose: Choose | None, work_dir: Path | None
+) -> _Shown:
+    """Have keys shown by the names of tables; the plan is only of those that are chosen."""
+    from bkctl.backup.plan.build_plan import may_have_schemas_in
+
+    if choose is None and not may_have_schemas_in(stores):
+        return shown
+    from bkctl.backup.dispatch.local_executor import backup_workers
+    from bkctl.backup.model.key_coverage import limited_to
+    from bkctl.backup.plan.schema_lookup import peek_schemas
+    from bkctl.tidb.schema.table_names import TableNames
+
+    try:
+        with (
+            backup_workers(1) as workers,
+            peek_schemas(stores, shown.regions, end_ts, workers, work_dir=work_dir) as schemas,
+        ):
+            naming.use(TableNames.of(schemas.all_tables()))
+            if choose is None:
+                return shown
+            keys = choose(schemas)
+    except BkctlError as e:
+        if choose is not None:
+            raise
+        log.detail("no_names", f"tables are shown by their numbers: {e}")
+        return shown
+    return structs.replace(shown, plan=limited_to(shown.plan, keys, shown.plain))
+
+
+def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
+
+    for mismatch in shown.refused[:_MAX_SHOWN]:
+        message = f"region {mismatch.backup_range.region.id}: {mismatch.kind}: {mismatch.message}"
+        log.warning("range_refused", message)
+    if len(shown.refused) > _MAX_SHOWN:
+        log.warning("range_refused", f"and {len(shown.refused) - _MAX_SHOWN:,} more ranges")
+    if as_json:
+        output.print_json_lists(_lists(shown))
+    elif as_csv:
+        output.print_csv(_columns(shown), _rows(shown))
+    else:
+        page = output.Page.of_stdout()
+        tables.print_plan(page, shown.plan, shown.plain, shown.chosen)
+        page.line(f"window: {_in_words(scope)}")
+        if shown.replica_statuses:
+            page.line(tables.replicas_in_short(shown.replica_statuses))
+
+
+def _in_words(scope: Scope) -> str:
+    if scope.is_raw:
+        return f"raw keys of column family {scope.family}"
+    until = f"{scope.end_ts} ({format_ts(scope.end_ts)})"
+    if scope.start_ts == 0:
+        return f"full, as of {until}"
+    return f"incremental, after {scope.start_ts} ({format_ts(scope.start_ts)}) up to {until}"
+
+
+def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
+    """The lists of the JSON document, entries made as they are printed."""
+    from bkctl.ui.reports.plans import raw_gaps
+
+    plan = shown.plan
+    yield "ranges", OutputRows((*_columns(shown), "approximate_bytes"), _with_bytes(_rows(shown)))
+    skipped = ((entry.region_id, entry.reason) for entry in plan.skipped)
+    yield "skipped", OutputRows(("region_id", "reason"), skipped)
+    gaps = (
+        (gap.start_key.hex().upper(), gap.end_key.hex().upper())
+        for gap in raw_gaps(plan.gaps, shown.plain)
+    )
+    yield "gaps", OutputRows(("start_key", "end_key"), gaps)
+    if shown.refused:
+        columns = ("region_id", "start_key", "end_key", "kind", "message")
+        yield "failed", OutputRows(columns, map(_failed, shown.refused))
+
+
+def _with_bytes(
+    rows: Iterator[tuple[int | str | None, ...]],
+) -> Iterator[tuple[int | str | None, ...]]:
+    """Rows with the size in bytes behind them, as all other sizes are; PD's is in MiB."""
+    place = _COLUMNS.index("approximate_size")
+    for row in rows:
+        size = row[place]
+        yield (*row, size << 20 if isinstance(size, int) else None)
+
+
+def _failed(mismatch: Mismatch) -> tuple[int | str, ...]:
+    return (
+        mismatch.backup_range.region.id,
+        mismatch.backup_range.raw_start_key.hex().upper(),
+        mismatch.backup_range.raw_end_key.hex().upper(),
+        mismatch.kind,
+        mismatch.message,
+    )
+
+
+def _columns(shown: _Shown) -> tuple[str, ...]:
+    return _COLUMNS if shown.chosen is None else (*_COLUMNS, "store_id", "why")
+
+
+def _rows(shown: _Shown) -> Iterator[tuple[int | str | None, ...]]:
+    from bkctl.regions.plan import with_raw_keys
+
+    chosen = shown.chosen
+    told: tuple[int | str | None, ...] = ()
+    raw_key, text = b"", ""
+    for entry, raw_start_key, raw_end_key in with_raw_keys(shown.plan.ranges):
+        start = text if raw_start_key is raw_key else raw_start_key.hex().upper()
+        raw_key, text = raw_end_key, raw_end_key.hex().upper()
+        region = entry.region
+        if chosen is not None:
+            told = chosen.get(region.id, (None, None))
+        yield (
+            region.id,
+            region.epoch.version,
+            start,
+            text,
+            region.approximate_size,
+            region.approximate_keys,
+            *told,
+        )

@@ -1,0 +1,160 @@
+"""Runs the request of `bkctl backup`, or a store's part of it, and says what came of it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+import typer
+from msgspec import Struct
+
+from bkctl.backup.dispatch.executor import Executor
+from bkctl.backup.dispatch.lock_retry import Timeout
+from bkctl.backup.finalize.report import failed_report
+from bkctl.backup.model.request import BackupRequest
+from bkctl.backup.pipeline import take_backup
+from bkctl.codec.tso import format_ts
+from bkctl.commands.backup.log import know_tables_of, log_ending, log_resumable
+from bkctl.commands.framework.declare import ProgressMode, notify
+from bkctl.commands.parsing.sizes_durations import duration
+from bkctl.commands.runtime.backup_reporting import Watch
+from bkctl.commands.runtime.job_count import telling_jobs
+from bkctl.commands.runtime.signals import Stop, stop_on_signal
+from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.process.events import Listener
+from bkctl.repository.backup_dir.report import Report
+from bkctl.ui.progress.listeners import make_listener
+from bkctl.ui.reports.summary import print_figures, print_outcome
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count
+from bkctl.ui.terminal.output import Page, print_json
+
+_RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
+
+
+class Reporting(Struct, frozen=True):
+    """Who is told of a run, and how; `asked_jobs` is --jobs, if it was given."""
+
+    watch: Watch
+    progress: ProgressMode
+    asked_jobs: int | None
+    as_json: bool
+
+
+def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting) -> None:
+    """Take a backup and say what came of it."""
+    with _running("backup", request, reporting) as (listener, stop):
+        report = take_backup(request, listener, stop.is_asked, executor, notify)
+        reporting.watch.report = report
+    if reporting.as_json:
+        print_json(report.to_json_dict())
+    else:
+        _print_summary(report)
+    if (report.errors or report.uncovered) and not request.scope.is_raw:
+        know_tables_of(report, request.storage, request.cipher)
+    log_ending(report, salvages=request.source.salvages)
+    log_resumable(report)
+    _end_if_unfinished(report, stop)
+    if report.lost:
+        raise typer.Exit(_PARTIAL)
+    if report.minority:
+        raise typer.Exit(_MINORITY)
+
+
+def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
+    """Take a store's part and say what came of it, and what is left to others."""
+    from bkctl.backup.parts.part import take_part
+
+    if request.read_window is not None:
+        raise UsageError("--part knows no names of tables; write keys as t100_r500")
+    timeout = None if wait is None else Timeout(duration("--wait", wait))
+    with _running("part of a backup", request, reporting) as (listener, stop):
+        outcome = take_part(request, listener, stop.is_asked, notify, timeout)
+        report = reporting.watch.report = outcome.report
+    if reporting.as_json:
+        print_json({**report.to_json_dict(), "left": list(outcome.left)})
+    else:
+        _print_part_summary(report)
+    for line in outcome.left:
+        log.info("left", line)
+    log_ending(report)
+    _end_if_unfinished(report, stop)
+    if wait is not None and not outcome.is_elected:
+        log.warning("wait", "--wait is over, and what is left of this store depends on others")
+        raise typer.Exit(_RANGES_FAILED)
+
+
+@contextlib.contextmanager
+def _running(
+    what: str, request: BackupRequest, reporting: Reporting
+) -> Iterator[tuple[Listener, Stop]]:
+    """A run that signals can stop; one that fails has a report, too."""
+    watch, begun = reporting.watch, time.time()
+    watch.failed = lambda error: failed_report(request, error, begun)
+    log.detail(
+        "starting",
+        f"{what} to {request.storage}",
+        db=" ".join(str(each.path) for each in (request.source, *request.others)),
+        storage=str(request.storage),
+        start_ts=request.scope.start_ts,
+        end_ts=request.scope.end_ts,
+        incremental=request.incremental,
+        resume=request.resume,
+        jobs=request.jobs,
+    )
+    with stop_on_signal() as stop:
+        try:
+            progress = make_listener(reporting.progress.value, says_why=False)
+            yield telling_jobs(watch.listener(progress), reporting.asked_jobs), stop
+        except BkctlError as e:
+            # What gives up below knows of no signal's number.
+            error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e
+            watch.report = failed_report(request, error, begun)
+            if reporting.as_json:
+                print_json(watch.report.to_json_dict())
+            raise error from None
+
+
+def _end_if_unfinished(report: Report, stop: Stop) -> None:
+    if report.status == "cancelled":
+        raise CancelledError(stop.signum)
+    if kinds := {error.kind for error in report.errors}:
+        raise typer.Exit(_KEYS_LOCKED if kinds == {"key_is_locked"} else _RANGES_FAILED)
+
+
+def _window_line(report: Report) -> str:
+    since = f"after {report.start_ts} ({format_ts(report.start_ts)}) " if report.start_ts else ""
+    return f"  window  {since}up to {report.end_ts} ({format_ts(report.end_ts)})"
+
+
+def _print_summary(report: Report) -> None:
+
+    page = Page.of_stdout()
+    counts = report.ranges
+    print_outcome(page, report)
+    page.line(_window_line(report))
+    if report.note:
+        page.line(f"  chain   {report.note}")
+    page.line(
+        f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed, "
+        f"{counts.skipped} skipped"
+    )
+    print_figures(page, report)
+    if report.decided_locks:
+        count = format_count(len(report.decided_locks), "lock")
+        page.line(f"  locks   {count} decided by their transactions, listed in report.json")
+        if presumed := sum(lock.is_presumed for lock in report.decided_locks):
+            count = format_count(presumed, "lock")
+            page.line(f"          {count} of transactions that nobody can end any more")
+
+
+def _print_part_summary(report: Report) -> None:
+
+    page, counts = Page.of_stdout(), report.ranges
+    state = "part taken" if report.status == "ok" else f"part {report.status}"
+    page.line(f"{page.bold(report.name)}: {state} of store {report.store_id}, not sealed yet")
+    page.line(f"  where   {report.storage}")
+    page.line(_window_line(report))
+    page.line(f"  ranges  {counts.done} of {counts.total} of its own done, {counts.failed} failed")
+    print_figures(page, report)

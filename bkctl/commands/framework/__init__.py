@@ -1,0 +1,1 @@
+"""Declare options, read the configuration file and format help, on top of Typer."""

@@ -1,0 +1,58 @@
+"""The options that say how backups are encrypted, as br's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from bkctl.commands.framework.declare import option
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.errors import UsageError
+from bkctl.ui.terminal import log
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
+
+class Encryption(OptionGroup, frozen=True):
+    """Encryption of backups"""
+
+    crypter_method: Annotated[
+        str | None,
+        option(
+            "--crypter.method",
+            metavar="METHOD",
+            help="Encryption, as br's: plaintext, aes128-ctr, aes192-ctr or aes256-ctr.",
+        ),
+    ] = None
+    crypter_key: Annotated[
+        str | None,
+        option(
+            "--crypter.key", metavar="HEX", help="The key; --crypter.key-file does not show it."
+        ),
+    ] = None
+    crypter_key_file: Annotated[
+        Path | None,
+        option("--crypter.key-file", metavar="FILE", help="A file with the key in hexadecimal."),
+    ] = None
+
+    def cipher(self) -> Cipher | None:
+        """What they ask for, None for none; UsageError."""
+        method, key, key_file = self.crypter_method, self.crypter_key, self.crypter_key_file
+        if method is None and key is None and key_file is None:
+            return None
+        from bkctl.codec.cipher import make_cipher
+
+        return make_cipher(method, key, key_file, lambda message: log.warning("key_file", message))
+
+    def optional_cipher(self) -> Cipher | None:
+        """Return the key for a command that needs one only for backups that br encrypted.
+
+        An unusable key is a warning: a shared configuration may name a file that only the user who
+        takes the backups can read.
+        """
+        try:
+            return self.cipher()
+        except UsageError as e:
+            log.warning("key_file", f"continuing without an encryption key: {e}")
+            return None

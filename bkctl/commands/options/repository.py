@@ -1,0 +1,76 @@
+"""The options that say which repository is meant, which of its backups, and how long to wait."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.codec.duration import parse_duration
+from bkctl.commands.framework.declare import option, required
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.parsing.storage_url import typed_storage
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+    from bkctl.storage.base import Storage
+    from bkctl.storage.url import StorageSpec
+
+
+class Repository(OptionGroup, frozen=True):
+    """The repository"""
+
+    storage: Annotated[
+        str | None,
+        option(
+            "--storage", metavar="URL", help="The repository of backups, like local:///backups."
+        ),
+    ] = None
+
+    def spec(self, cipher: Cipher | None = None) -> StorageSpec:
+        """Parse the URL, or raise UsageError. `cipher` is for metadata that br encrypted."""
+        return typed_storage(required("--storage", self.storage), cipher)
+
+    def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:
+        """Open it for a while."""
+        from bkctl.storage.url import open_storage
+
+        return open_storage(self.spec(cipher))
+
+
+OfStore = Annotated[
+    int | None,
+    option(
+        "--store-id",
+        metavar="ID",
+        min=1,
+        help="Of which store, where there are several; a backup's name needs none.",
+    ),
+]
+
+
+class Backups(Repository, frozen=True):
+    """The repository"""
+
+    store_id: OfStore = None
+
+
+def _parse_span(text: str) -> int:
+    try:
+        return parse_duration(text)
+    except UsageError as e:
+        raise typer.BadParameter(str(e)) from None
+
+
+WaitLock = Annotated[
+    int | None,
+    option(
+        "--wait-lock",
+        "--wait-others",
+        metavar="SPAN",
+        parser=_parse_span,
+        help="Wait that long, like 30m, for other runs that keep this one out of the repository.",
+    ),
+]

@@ -1,0 +1,170 @@
+"""What may stand where the cursor is: the answer to `bkctl __complete`, which shells ask.
+
+    bkctl __complete bash REPLACED LINE      the line up to the cursor, and what bash will replace
+    bkctl __complete zsh|fish WORD...        the words behind `bkctl`; the last one is begun
+
+A candidate a line, with what it is for as the shell wants it; none where names of files fit, or
+anything. No network is asked, and nothing is ever complained of.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from bkctl.commands.framework.config_file import setting_in_file
+from bkctl.errors import BkctlError
+from bkctl.repository.backupmeta.names import META_NAME
+
+# A name that means itself in every shell; others have to be typed.
+_PLAIN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*")
+# In `FILE|pd|store|none`, what is meant literally.
+_LITERAL = re.compile(r"[a-z]+")
+_VALUES = {
+    "CODEC": ("zstd", "lz4", "snappy", "none"),
+    "METHOD": ("plaintext", "aes128-ctr", "aes192-ctr", "aes256-ctr"),
+}
+_MAX_FOLDERS = 10_000
+
+Candidate = tuple[str, str]
+"""What to type, and what it is for."""
+
+
+def answer(ctx: Any, group: Any, arguments: Sequence[str]) -> str:
+    """The lines for a shell; `group` is the program, `arguments` are what stands above."""
+    shell, *words = arguments or [""]
+    replaced = ""
+    if shell == "bash":
+        replaced, line = [*words, "", ""][:2]
+        words = _split(line)[1:]
+    words = words or [""]
+    found = [each for each in _candidates(ctx, group, words) if each[0].startswith(words[-1])]
+    if shell == "bash":
+        kept = words[-1].removesuffix(replaced) if words[-1].endswith(replaced) else ""
+        return "".join(f"{value.removeprefix(kept)}\n" for value, _ in found)
+    if shell == "zsh":
+        found = [(value.replace("\\", "\\\\").replace(":", "\\:"), why) for value, why in found]
+    between = ":" if shell == "zsh" else "\t"
+    return "".join(f"{value}{between if why else ''}{why}\n" for value, why in found)
+
+
+def _split(line: str) -> list[str]:
+    """A command line's words; the last one, which is begun, may lack its closing quote."""
+    for ending in ("", '"', "'", "\\"):
+        try:
+            words = shlex.split(line + ending)
+        except ValueError:
+            continue
+        return words if ending or not line[-1:].isspace() else [*words, ""]
+    return []
+
+
+def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidate]:
+    """All that fits where the last word stands, whatever is typed of it."""
+    command, given = _command_of(ctx, group, words[:-1])
+    begun = words[-1]
+    parameters = command.get_params(ctx)
+    before = given[-1] if given else ""
+    option, _, _ = begun.partition("=")
+    if "=" in begun and (parameter := _option(parameters, option)) is not None:
+        values = _values(command, parameter, words)
+        yield from ((f"{option}={value}", purpose) for value, purpose in values)
+    elif "=" not in before and _takes_value(parameter := _option(parameters, before)):
+        yield from _values(command, parameter, words)
+    elif begun.startswith("-"):
+        yield from _options(parameters, given)
+    elif command is group:
+        yield from group.purposes()
+    else:
+        for parameter in parameters:
+            if parameter.param_type_name == "argument":
+                yield from _values(command, parameter, words)
+
+
+def _command_of(ctx: Any, group: Any, words: Sequence[str]) -> tuple[Any, Sequence[str]]:
+    """The command that the words name, and those behind it; the group and all if none does."""
+    parameters, value_of = group.get_params(ctx), None
+    for position, word in enumerate(words):
+        if value_of is None and word in group.list_commands(ctx):
+            return group.get_command(ctx, word), words[position + 1 :]
+        is_value = value_of is not None
+        value_of = None if is_value or "=" in word else _option(parameters, word)
+        value_of = value_of if _takes_value(value_of) else None
+    return group, words
+
+
+def _option(parameters: Sequence[Any], name: str) -> Any:
+    return next((each for each in parameters if name.startswith("-") and name in each.opts), None)
+
+
+def _takes_value(parameter: Any) -> bool:
+    return parameter is not None and not parameter.is_flag
+
+
+def _options(parameters: Sequence[Any], given: Sequence[str]) -> Iterator[Candidate]:
+    names = {word.partition("=")[0] for word in given}
+    for parameter in parameters:
+        if parameter.param_type_name != "option" or parameter.hidden:
+            continue
+        every = [name for name in (*parameter.opts, *parameter.secondary_opts) if name[:2] == "--"]
+        if parameter.multiple or not names.intersection(every):
+            yield from ((name, _purpose(parameter)) for name in every)
+
+
+def _purpose(parameter: Any) -> str:
+    return " ".join((parameter.help or "").split())
+
+
+def _values(command: Any, parameter: Any, words: Sequence[str]) -> Iterator[Candidate]:
+    """The values to choose from; none where any would do."""
+    descriptor = getattr(parameter, "type_descriptor", None)
+    kind = descriptor.annotation if descriptor else None
+    metavar = (parameter.metavar or "").strip("[].")
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        yield from ((str(each.value), "") for each in kind)
+    elif metavar == "NAME":
+        if "latest" in _purpose(parameter):
+            yield "latest", "the newest complete backup"
+        # What is made anew has a name of its own, or that of one to take up.
+        is_made = parameter.param_type_name == "option" and command.name in ("backup", "merge")
+        is_whole = not (is_made or command.name == "seal")
+        yield from ((name, "") for name in _backups(command.name, words, is_whole))
+    else:
+        literal = _VALUES.get(metavar) or filter(_LITERAL.fullmatch, metavar.split("|"))
+        yield from ((value, "") for value in literal)
+
+
+def _backups(command: str, words: Sequence[str], is_whole: bool) -> list[str]:
+    """The names of whole backups, or of unfinished ones, in a local repository; newest first."""
+    url = _given("--storage", words) or os.environ.get("BKCTL_STORAGE")
+    try:
+        if url is None:
+            config = _given("--config", words) or os.environ.get("BKCTL_CONFIG")
+            url = setting_in_file(command, "storage", Path(config) if config else None)
+        place = re.sub("^(local|file)://", "", url or "")
+        if not place or "://" in place:
+            return []
+        with os.scandir(place) as entries:
+            names = [entry.name for entry, _ in zip(entries, range(_MAX_FOLDERS), strict=False)]
+    except (BkctlError, OSError, ValueError):
+        return []  # the command itself will say what is wrong
+    return [
+        name
+        for name in sorted(filter(_PLAIN.fullmatch, names), reverse=True)
+        if os.path.isdir(os.path.join(place, name))
+        and os.path.exists(os.path.join(place, name, META_NAME)) == is_whole
+    ]
+
+
+def _given(option: str, words: Sequence[str]) -> str | None:
+    """An option's value on the command line."""
+    for position, word in enumerate(words[:-1]):
+        name, equals, value = word.partition("=")
+        if name == option:
+            return value if equals else words[position + 1]
+    return None

@@ -1,0 +1,55 @@
+"""`bkctl list`: what a repository holds."""
+
+from __future__ import annotations
+
+import time
+
+from bkctl.commands.options import html as page_options
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.repository import Backups
+from bkctl.ui.terminal.output import Page, print_json
+
+HELP = """\
+Shown are state, age, window of time, which command of br reads it (br restore txn, raw or full;
+none: an older layout), stored size, files and records. A backup is complete, unfinished (with who
+began it) or damaged: its description cannot be read, and why. Whether files are whole is for bkctl
+verify. Where there are backups of several stores, their ids are shown, too; --store-id lists those
+of one. Backups that br took are shown with their databases; if br encrypted them, specify the key.
+A br log backup is shown with the time range that it can restore. The URL of a single backup, as br
+writes it, is listed as that one.
+
+\b
+Example:
+  bkctl list --storage local:///backups
+  bkctl list --storage local:///backups --store-id 4
+  bkctl list --storage 's3://bucket/backups?region=eu-west-1' --json
+  bkctl list --storage 'azblob://container/backups?account-name=backups'
+  bkctl list --storage local:///backups --html backups.html
+
+\b
+Exit codes: 0 listed, even if there is none; 1 failed; 2 bad option;
+129/130/143 interrupted.
+"""
+
+
+def list_(
+    *, backups: Backups, html: page_options.Html = None, encryption: Encryption, output: Output
+) -> None:
+    """List backups."""
+    from bkctl.repository.catalog.listing import read_catalog
+    from bkctl.ui.reports import catalogs
+
+    page_options.check_page(html)
+    with backups.open(encryption.optional_cipher()) as storage:
+        catalog = read_catalog(storage, to_show=True)
+    if backups.store_id is not None:
+        catalog = catalog.of_store(backups.store_id)
+    if output.json:
+        print_json(catalogs.catalog_document(catalog))
+    if html is not None:
+        from bkctl.ui.pages.repository import repository_page
+
+        page_options.write_page(html, repository_page(catalog, time.time()))
+    elif not output.json:
+        catalogs.print_catalog(Page.of_stdout(), catalog, time.time())

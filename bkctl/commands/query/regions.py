@@ -1,0 +1,277 @@
+"""`bkctl regions`: a store's own regions as PD's JSON, or a cluster's; checks a region map."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from msgspec import structs
+
+from bkctl.commands.framework.declare import option
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.region_map import RegionMapFrom, StoreId, load_region_map
+from bkctl.commands.options.store import Dbs, More, SourceAccess
+from bkctl.commands.options.tls import TlsOptions
+from bkctl.errors import CorruptionError, SourceError, UsageError
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal.human import format_count
+
+if TYPE_CHECKING:
+    from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
+    from bkctl.regions.region import Region
+    from bkctl.regions.region_map import RegionMap, Skipped
+    from bkctl.store.open_store import Source, SourceOptions
+    from bkctl.ui.reports.plans import MapProblem
+
+HELP = """\
+With --db, the regions whose data the store holds, ready to be given to --region-map. With
+--region-map FILE, or with --check, what is wrong in a map: regions that overlap or are listed
+twice, keys that are not those of the mode (transactional, or --raw), and keys that no region
+covers.
+
+With --db given more than once, the stores are one cluster: each region is shown once, with the
+store whose raft log is the newest, why, and whether a majority of its voters is available; below
+it, why it is refused (--allow-minority refuses none for a minority); then what is left out, and
+keys that nobody has.
+
+With --db and --raft, where each region's replica stands: its state, role and epoch (conf_ver and
+version); which entry of the raft log the kv store has applied, which is known to be committed,
+which is the last; the last entry's term and the peer's own; how much there is to apply, and how
+many entries lie above. It is complete if it alone decides what is committed, behind if it is known
+to lack something, else unknown. Of several stores all replicas are shown, and which one is chosen.
+
+\b
+Example:
+  bkctl regions --db /var/lib/tikv > regions.json
+  bkctl regions --db /var/lib/tikv --raft
+  bkctl regions --db /mnt/tikv1 --db /mnt/tikv2 --db /mnt/tikv3
+  bkctl regions --region-map regions.json --check
+  bkctl regions --region-map pd --pd 10.0.0.1:2379
+
+\b
+Exit codes: 0 printed, or the map is sound; 1 the map has problems;
+2 bad option or unreadable input; 129/130/143 interrupted.
+"""
+_PLURALS = {
+    "overlap": "overlaps",
+    "duplicate": "duplicates",
+    "bad key": "bad keys",
+    "gap": "gaps",
+}
+
+
+Pd = Annotated[str | None, option("--pd", metavar="URL", help="Ask this PD for --region-map pd.")]
+Raw = Annotated[
+    bool, option("--raw/--no-raw", show_default=False, help="The store holds raw keys.")
+]
+
+
+def regions(
+    *,
+    ctx: typer.Context,
+    db: Dbs = None,
+    more: More = None,
+    region_map: RegionMapFrom = None,
+    pd: Pd = None,
+    tls: TlsOptions,
+    store_id: StoreId = None,
+    check: Annotated[
+        bool, typer.Option("--check", help="Check the region map, or else the store's own regions.")
+    ] = False,
+    show_raft: Annotated[
+        bool, typer.Option("--raft", help="Show each replica's status by the raft log.")
+    ] = False,
+    raw: Raw = False,
+    access: SourceAccess,
+    output: Output,
+) -> None:
+    """Print or check regions."""
+    db = [*(db or ()), *(more or ())]
+    if not db and region_map is None:
+        raise UsageError("nothing to show; give --db PATH, or --region-map FILE to check")
+    openings = access.openings(db)
+    if len(openings) > 1 and store_id is not None:
+        raise UsageError("--store-id is one store's; it cannot go with several --db")
+    if show_raft:
+        _show_raft(openings, access.allow_minority, output.json)
+        return
+    # A configuration file may name both for all commands: then what is asked for here decides.
+    is_check = check or not db or _is_on_command_line(ctx, "region_map")
+    choice = (region_map if is_check else None) or "store"
+    if choice == "store" and len(openings) > 1:
+        _show_cluster(
+            openings, access.allow_minority, is_check=is_check, is_raw=raw, as_json=output.json
+        )
+        return
+    with _opened(openings[0] if choice == "store" and openings else None) as source:
+        loaded, skipped = load_region_map(choice, source, store_id, pd, tls.make())
+    if is_check:
+        _check(loaded, raw, output.json)
+    else:
+        _print(loaded, skipped)
+
+
+def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
+    source = ctx.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+@contextlib.contextmanager
+def _opened(opening: SourceOptions | None) -> Iterator[Source | None]:
+    if opening is None:
+        yield None
+        return
+    from bkctl.cluster.stores import open_source
+
+    with open_source(opening) as source:
+        yield source
+
+
+def _show_cluster(
+    openings: list[SourceOptions],
+    allow_minority: bool,
+    *,
+    is_check: bool,
+    is_raw: bool,
+    as_json: bool,
+) -> None:
+    from bkctl.cluster.stores import open_stores
+    from bkctl.commands.query.regions_cluster import cluster_of, show_cluster
+
+    with open_stores(openings, chooses=True, allow_minority=allow_minority) as stores:
+        shown = cluster_of(stores)
+        chosen = stores.regions
+    if is_check and chosen is not None:
+        _check(chosen.region_map, is_raw, as_json)
+    else:
+        show_cluster(shown, is_raw=is_raw, as_json=as_json)
+
+
+def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: bool) -> None:
+    """Print where the regions stand by the raft log; exit code 1 if any is in trouble."""
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
+
+    if not openings:
+        raise UsageError("--raft shows a store's raft log; give --db PATH")
+    replicas = _replicas(openings, allow_minority)
+    replica_statuses = [replica_status for _, replica_status, _ in replicas]
+    is_several = len(openings) > 1
+    if as_json:
+        documents = [
+            _replica_document(replica_status)
+            | ({"store_id": store_id, "chosen": is_chosen} if is_several else {})
+            for store_id, replica_status, is_chosen in replicas
+        ]
+        output.print_json({"regions": documents})
+    else:
+        stores = [(store_id, is_chosen) for store_id, _, is_chosen in replicas]
+        tables.print_replica_statuses(
+            output.Page.of_stdout(), replica_statuses, stores if is_several else None
+        )
+    if any(each.trouble for each in replica_statuses):
+        raise typer.Exit(1)
+
+
+def _replicas(
+    openings: list[SourceOptions], allow_minority: bool
+) -> list[tuple[int, ReplicaStatus, bool]]:
+    """Where each replica stands; SourceError where no raft log tells."""
+    from bkctl.cluster.stores import open_stores
+    from bkctl.commands.query.regions_cluster import replicas_of
+
+    # One store is shown as it is by itself, without a choice.
+    is_several = len(openings) > 1
+    with open_stores(openings, chooses=is_several, allow_minority=allow_minority) as stores:
+        replicas = replicas_of(stores)
+        if not replicas:
+            raise SourceError(
+                f"{stores.path}: no raft log was read of it; there is nothing to show"
+            )
+    return replicas
+
+
+def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
+    """One region; keys as its record has them, in upper-case hexadecimal."""
+    document = structs.asdict(replica_status)
+    document["replica"] = document.pop("completeness").value
+    for name in ("start_key", "end_key"):
+        document[name] = document[name].hex().upper()
+    return document | {"above": replica_status.above}
+
+
+def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
+    """Print every region the store has data of, those too that a map of them would drop."""
+    from bkctl.regions import pd
+
+    every = [*loaded.regions, *(dropped.region for dropped in loaded.dropped)]
+    every.sort(key=lambda region: (region.start_key, region.id))
+    sys.stdout.write(redaction.text(pd.dump(every)))
+    for reason, count in Counter(entry.reason for entry in skipped).items():
+        left_out = format_count(count, "region")
+        log.info("left_out", f"left out {left_out}: {reason}", regions=count, reason=reason)
+
+
+def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
+    """Print what is wrong with a map; exit code 1 if anything is."""
+    from bkctl.ui.reports import plans as tables
+    from bkctl.ui.terminal import output
+
+    problems = list(find_problems(loaded, is_raw))
+    count = len(loaded.regions) + len(loaded.dropped)
+    if as_json:
+        output.print_json(_document(problems, count))
+    else:
+        page = output.Page.of_stdout()
+        tables.print_problems(page, problems, is_raw)
+        found = Counter(problem.kind for problem in problems)
+        verdict = ", ".join(
+            format_count(found[kind], kind, plural) for kind, plural in _PLURALS.items()
+        )
+        page.line(f"{format_count(count, 'region')}: {verdict}")
+    if problems:
+        raise typer.Exit(1)
+
+
+def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
+    """What is wrong with a region map: overlaps, duplicates, keys of another mode, gaps."""
+    from bkctl.ui.reports.plans import KeyRangeCell, MapProblem
+
+    kept_ids = {region.id for region in loaded.regions}
+    for dropped in loaded.dropped:
+        lost = dropped.region
+        kind = "duplicate" if lost.id in kept_ids else "overlap"
+        yield MapProblem(kind, lost.id, KeyRangeCell(lost.start_key, lost.end_key), dropped.reason)
+    for region in loaded.regions:
+        if reason := _bad_key(region, is_raw):
+            keys = KeyRangeCell(region.start_key, region.end_key)
+            yield MapProblem("bad key", region.id, keys, reason)
+    for gap in loaded.gaps(b"", b""):
+        keys = KeyRangeCell(gap.start_key, gap.end_key)
+        yield MapProblem("gap", None, keys, "no region covers these keys")
+
+
+def _bad_key(region: Region, is_raw: bool) -> str | None:
+    from bkctl.regions.plan import to_raw_key
+
+    try:
+        to_raw_key(region.start_key, is_raw)
+        if region.end_key and not to_raw_key(region.end_key, is_raw):
+            return "its end key is the encoded empty key, before which nothing can lie"
+    except CorruptionError as e:
+        return str(e)
+    return None
+
+
+def _document(problems: list[MapProblem], count: int) -> dict[str, object]:
+    """Problems by kind; keys as the map has them, in upper-case hexadecimal."""
+    document: dict[str, object] = {"regions": count}
+    for kind, plural in _PLURALS.items():
+        document[plural.replace(" ", "_")] = [
+            problem.as_json() for problem in problems if problem.kind == kind
+        ]
+    return document

@@ -1,0 +1,150 @@
+"""`bkctl scan`: the keys of a range out of a backup."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.commands.framework.declare import option
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.key_range import KeysOfKeyspace
+from bkctl.commands.options.output import Output
+from bkctl.commands.query.get import (
+    NOT_COVERED,
+    Backup,
+    BackupChoice,
+    check_choice,
+    warn,
+    with_rows,
+)
+from bkctl.tidb.tablecodec import table_of
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+
+if TYPE_CHECKING:
+    from bkctl.repository.backupmeta.key_set import KeySet
+    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.row_decoder import Entry
+
+HELP = """\
+The keys of [--start-key, --end-key) as they were at the backup's end, in their order, --limit of
+them at most; without bounds, all that it has. Which backup: its name, latest (the default), or
+--at TS for the newest that ends there or before. Only the blocks are read that the keys are in.
+
+Keys are hexadecimal, or TiDB's as bkctl shows them: --start-key t100 --end-key t101 is table 100,
+and so is --start-key shop.orders if that was its name then; shop.orders_r is its rows alone.
+Rows are shown by their columns. --json has keys and values in hexadecimal: pairs, the ranges that
+are not_covered (no backup of the chain can tell of them), and as left what lies behind the limit.
+
+\b
+Example:
+  bkctl scan --start-key shop.orders_r --storage local:///backups
+  bkctl scan --start-key t100_r --end-key t100_r500 --storage local:///backups
+  bkctl scan 20261123T101500.000Z-full --limit 0 --storage gcs://bucket/backups --json
+
+\b
+Exit codes: 0 read; 1 failed; 2 no such backup, bad option; 3 some of the keys
+are not covered; 5 the backup is damaged; 129/130/143 interrupted.
+"""
+
+Limit = Annotated[
+    int, option("--limit", metavar="N", min=0, help="How many keys at most; 0 for all.")
+]
+
+
+def scan(
+    *,
+    backup: Backup = None,
+    backups: BackupChoice,
+    keys: KeysOfKeyspace,
+    limit: Limit = 100,
+    encryption: Encryption,
+    output: Output,
+) -> None:
+    """Read keys and print them."""
+    from bkctl.repository.read.chain_reader import open_chain
+
+    check_choice(backup, backups.at)
+    keys.check_in_backup()  # what is wrong is told before anything is read
+    cipher = encryption.cipher()
+    with backups.open(cipher) as storage:
+        reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
+        warn(reader)
+        if keys.named:
+            start, end = keys.window_by(reader.named_keys(*keys.named))
+        else:
+            start, end = keys.window_of(None, None, is_raw=reader.newest[1].is_raw_kv)
+        found = _Found(reader, start, end, limit)
+        if output.json:
+            _print_json(found)
+        else:
+            _print(found)
+        if missing := found.not_covered():
+            log.warning("not_covered", f"no backup of the chain covered keys {missing}")
+            raise typer.Exit(NOT_COVERED)
+
+
+class _Found:
+    """The keys of a range up to a limit, read as they are asked for; then what else there is."""
+
+    def __init__(self, reader: ChainReader, start: bytes, end: bytes, limit: int) -> None:
+        self._reader, self._start, self._end, self._limit = reader, start, end, limit
+        self.next_key: bytes | None = None
+
+    def read(self) -> Iterator[Entry]:
+        """Those that are found; `next_key` is the first behind the limit."""
+        found = self._reader.scan(self._start, self._end)
+        yield from with_rows(self._reader, islice(found, min(self._limit, sys.maxsize) or None))
+        if (more := next(found, None)) is not None:
+            self.next_key = more.key
+
+    def not_covered(self) -> KeySet:
+        """What nobody knows of, as far as was read."""
+        from bkctl.repository.backupmeta.key_set import KeyRange
+
+        missing = self._reader.not_covered(self._start, self._end)
+        return missing.within(KeyRange(self._start, self.next_key or self._end))
+
+    def left(self) -> list[tuple[bytes, bytes]]:
+        """The range behind the limit, if there is more."""
+        return [] if self.next_key is None else [(self.next_key, self._end)]
+
+
+def _print(found: _Found) -> None:
+    from bkctl.ui.reports.key_values import pair_line
+
+    page = Page.of_stdout()
+    for each in found.read():
+        page.line(pair_line(page, each))
+    for key, end in found.left():
+        again = f"--start-key {_written(key)}"
+        if end:
+            again += f" --end-key {_written(end)}"
+        log.info("more", f"there are more, from {describe_key(key)} on ({again})")
+
+
+def _written(raw_key: bytes) -> str:
+    """A key as it can be given again: by its table's name, if that is known."""
+    if naming.table_name(table_of(raw_key) or 0) is None:
+        return raw_key.hex().upper()
+    return shlex.quote(describe_key(raw_key))
+
+
+def _print_json(found: _Found) -> None:
+    from bkctl.ui.reports.key_values import PAIR_COLUMNS, pair_rows
+
+    def lists() -> Iterator[tuple[str, OutputRows]]:
+        yield "pairs", OutputRows(PAIR_COLUMNS, pair_rows(found.read()))
+        missing = [(keys.start_key, keys.end_key) for keys in found.not_covered().ranges]
+        for name, ranges in (("not_covered", missing), ("left", found.left())):
+            rows = [(start.hex().upper(), end.hex().upper()) for start, end in ranges]
+            yield name, OutputRows(("start_key", "end_key"), rows)
+
+    print_json_lists(lists())

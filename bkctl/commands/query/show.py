@@ -1,0 +1,61 @@
+"""`bkctl show`: one backup in full."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated
+
+import typer
+
+from bkctl.commands.options import html as page_options
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.repository import Backups
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import Page, print_json
+
+HELP = """\
+NAME is a backup's, or latest for the newest complete one. Of its SST files only the end of one is
+read. Unfinished backups are shown as far as they came.
+
+\b
+Example:
+  bkctl show latest --storage local:///backups
+  bkctl show 20261123T101500.000Z-full --storage gcs://bucket/backups --json
+  bkctl show latest --storage local:///backups --html latest.html
+
+\b
+Exit codes: 0 shown; 1 failed; 2 no such backup, bad option;
+129/130/143 interrupted.
+"""
+
+Name = Annotated[str, typer.Argument(metavar="[NAME]", help="The backup; default: latest.")]
+
+
+def show(
+    *,
+    name: Name = "latest",
+    backups: Backups,
+    html: page_options.Html = None,
+    encryption: Encryption,
+    output: Output,
+) -> None:
+    """Show one backup."""
+    from bkctl.repository.read.details import inspect_backup
+    from bkctl.ui.reports import backups as pages
+
+    page_options.check_page(html)
+    with backups.open(encryption.optional_cipher()) as storage:
+        details = inspect_backup(storage, name, backups.store_id)
+        url = storage.url
+    warn_of_skipped((), details.warnings)
+    if output.json:
+        print_json(pages.details_document(details))
+    naming.use(details.tables)
+    if html is not None:
+        from bkctl.ui.pages.backup import backup_page
+
+        page_options.write_page(html, backup_page(details, url, time.time()))
+    elif not output.json:
+        pages.print_details(Page.of_stdout(), details, time.time())

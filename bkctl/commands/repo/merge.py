@@ -1,0 +1,246 @@
+"""`bkctl merge`: makes one full backup of a chain, as of its end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework import declare as options
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.job_count import bounded_jobs, telling_jobs
+from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.commands.runtime.table_names import know_tables
+from bkctl.errors import CancelledError
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_size
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.maintain.merge.merge import MergeRequest, MergeResult
+    from bkctl.repository.backup_dir.report import Report
+    from bkctl.ui.terminal.output import Page
+
+HELP = """\
+NAME is the chain's last backup; latest, the default, is the newest in the repository. No store is
+read. What comes out has the records, counts and checksum of a full backup taken at that timestamp.
+Every file is verified first, and nothing is published if one is damaged. The chain stays as it is;
+restore and later incremental backups then use the merged one. A chain that is one full backup
+already needs nothing, and that is no error.
+
+A merge that was cut off is taken up again with --resume; if it ran on this machine, by itself.
+
+Temporary files need no space where the repository is local, as its files are linked there. From a
+cloud, of encrypted files, or with --work-dir on another file system, they take about 512 MiB a
+worker at a time, more only where single files are larger. Those of encrypted files are plain, and
+are kept out of the repository.
+
+\b
+Example:
+  bkctl merge --storage local:///backups
+  bkctl merge 20261123T101500.000Z-incr --storage gcs://bucket/backups --dry-run
+
+\b
+Exit codes: 0 published, planned, or nothing to merge; 1 failed; 2 no such
+chain, one that cannot be merged, or a bad option; 3 some ranges failed, what
+is finished is kept for --resume; 5 a backup of the chain is damaged; 6 another
+run holds the repository's lock; 129/130/143 interrupted.
+"""
+_MAX_SHOWN = 50
+
+Chain = Annotated[
+    str | None, typer.Argument(metavar="[NAME]", help="The chain's last backup; default: latest.")
+]
+Name = Annotated[
+    str | None,
+    options.option("--name", metavar="NAME", help="The merged backup's name; default: its time."),
+]
+Resume = Annotated[bool, options.option("--resume", help="Continue an unfinished merge.")]
+
+
+def merge(
+    *,
+    chain: Chain = None,
+    backups: Backups,
+    name: Name = None,
+    resume: Resume = False,
+    allow_gaps: options.AllowGaps = False,
+    dry_run: options.DryRun = False,
+    wait_lock: WaitLock = None,
+    files: SstFiles,
+    jobs: options.Jobs = None,
+    rate_limit: options.RateLimit = None,
+    work_dir: options.WorkDir = None,
+    encryption: Encryption,
+    group_readable: GroupReadable = False,
+    progress: options.Progress = options.ProgressMode.AUTO,
+    output: Output,
+) -> None:
+    """Merge a chain and say what came of it."""
+    from bkctl.maintain.merge.merge import MergeRequest, plan_merge
+
+    cipher = encryption.cipher()
+    request = MergeRequest(
+        storage=backups.spec(cipher),
+        chain=chain,
+        store_id=backups.store_id,
+        name=name,
+        compression=files.codec(),
+        sst_max_size=files.max_size(),
+        jobs=bounded_jobs(jobs),
+        resume=resume,
+        rate_limit=options.bytes_a_second(rate_limit),
+        work_dir=work_dir,
+        cipher=cipher,
+        allow_gaps=allow_gaps,
+        wait_lock=wait_lock or 0,
+    )
+    if dry_run:
+        result = plan_merge(request)
+        _tell(request, result, as_json=output.json)
+    else:
+        result = _merge(request, progress, jobs, as_json=output.json)
+    code = _exit_code(result)
+    if code:
+        raise typer.Exit(code)
+
+
+def _merge(
+    request: MergeRequest,
+    progress: options.ProgressMode,
+    asked_jobs: int | None,
+    *,
+    as_json: bool,
+) -> MergeResult:
+    from bkctl.maintain.merge.merge import merge as merge_chain
+    from bkctl.maintain.merge.workers import merge_workers
+    from bkctl.storage.url import load_backend
+    from bkctl.ui.progress.listeners import make_listener
+
+    load_backend(request.storage)
+    # Told within the block: a signal that comes when all is published changes nothing any more.
+    with merge_workers(request.jobs) as pool, stop_on_signal() as stop:
+        listener = telling_jobs(make_listener(progress.value), asked_jobs)
+        result = merge_chain(request, listener, stop.is_asked, options.notify, pool)
+        _tell(request, result, as_json=as_json)
+    if result.report is not None and result.report.status == "cancelled":
+        raise CancelledError(stop.signum)
+    return result
+
+
+def _tell(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
+    from bkctl.ui.progress.json_progress import log_report
+
+    if result.chain.holes or result.chain.uncovered:
+        know_tables(request.storage, result.chain.backups[-1].name, request.cipher)
+    for hole in result.chain.holes:
+        log.warning("gaps", f"not merged: {hole}")
+    if result.chain.uncovered:
+        message = f"not in the chain, which never covered them: keys {result.chain.uncovered}"
+        log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
+    tasks.tell(
+        document := _document(result),
+        name=result.name,
+        files=len(result.chain.files),
+        size=result.chain.size,
+        errors=_failures(result),
+    )
+    if as_json:
+        print_json(document)
+    else:
+        _print(result)
+    if result.report is not None:
+        log_report(result.report)
+
+
+def _failures(result: MergeResult) -> Iterator[Failure]:
+    yield from (Failure("corruption", str(finding)) for finding in result.chain.findings)
+    if result.report is not None:
+        yield from (Failure(error.kind, error.message) for error in result.report.errors)
+
+
+def _exit_code(result: MergeResult) -> int:
+    if result.report is None:
+        return 5 if result.chain.findings else 0
+    kinds = {error.kind for error in result.report.errors}
+    if "corruption" in kinds:
+        return 5
+    return 3 if kinds else 0
+
+
+def _document(result: MergeResult) -> dict[str, object]:
+    if result.report is not None:
+        return result.report.to_json_dict()
+    chain = result.chain
+    return {
+        "name": result.name,
+        "status": _state(result),
+        "merged_from": list(chain.names),
+        "end_ts": chain.last.facts.end_ts,
+        "ranges": len(chain.ranges),
+        "files": len(chain.files),
+        "size": chain.size,
+        "damages": [
+            {"file": finding.file, "offset": finding.offset, "what": finding.what}
+            for finding in chain.findings
+        ],
+    }
+
+
+def _state(result: MergeResult) -> str:
+    """What to say where no merge was begun."""
+    if result.chain.findings:
+        return "damaged"
+    return "planned" if len(result.chain.backups) > 1 else "nothing"
+
+
+def _print(result: MergeResult) -> None:
+    page = Page.of_stdout()
+    if result.report is not None:
+        _print_report(page, result.report)
+    else:
+        _print_plan(page, result)
+
+
+def _print_plan(page: Page, result: MergeResult) -> None:
+    chain, state = result.chain, _state(result)
+    if state == "nothing":
+        page.line(f"{page.bold(chain.last.name)}: is a full backup; there is nothing to merge")
+        return
+    if state == "damaged":
+        page.line(f"{page.bold(result.name)}: not made, as the chain is damaged")
+        _print_lines(page, [str(finding) for finding in chain.findings])
+        return
+    end_ts = chain.last.facts.end_ts or 0
+    page.line(f"{page.bold(result.name)}: would be made, nothing is done")
+    page.line(f"  from    {' → '.join(chain.names)}")
+    page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
+    page.line(f"  ranges  {format_count(len(chain.ranges))}")
+    page.line(f"  files   {format_count(len(chain.files))}, {format_size(chain.size)}, to be read")
+
+
+def _print_report(page: Page, report: Report) -> None:
+    from bkctl.ui.reports.summary import print_figures, print_outcome
+
+    counts = report.ranges
+    print_outcome(page, report)
+    page.line(f"  from    {' → '.join(report.merged_from)}")
+    page.line(f"  as of   {report.end_ts} ({format_ts(report.end_ts)})")
+    page.line(f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed")
+    print_figures(page, report)
+    # Ranges that were merged together fail together, by the same words.
+    _print_lines(page, list(dict.fromkeys(error.message for error in report.errors)))
+
+
+def _print_lines(page: Page, lines: list[str]) -> None:
+    for line in lines[:_MAX_SHOWN]:
+        page.line(f"  {line}")
+    if len(lines) > _MAX_SHOWN:
+        page.line(f"  and {len(lines) - _MAX_SHOWN:,} more (see --json)")

@@ -1,0 +1,35 @@
+"""`bkctl pin`: keeps backups from being pruned."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.repo.pin_tag_common import Names, mark
+
+HELP = """\
+A pinned backup stays, with all it builds on, whatever bkctl prune is told to keep, until bkctl
+unpin. bkctl delete refuses it. bkctl list and show tell what is pinned.
+
+\b
+Example:
+  bkctl pin 20261123T101500.000Z-full --storage local:///backups
+  bkctl pin latest --storage gcs://bucket/backups
+
+\b
+Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
+option: nothing was changed; 6 another run holds the repository's lock;
+129/130/143 interrupted.
+"""
+
+
+def pin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
+    """Pin backups."""
+    mark(
+        backups,
+        names,
+        lambda marks: replace(marks, is_pinned=True),
+        as_json=output.json,
+        wait_lock=wait_lock,
+    )

@@ -1,0 +1,67 @@
+"""What `bkctl pin`, `unpin` and `tag` have in common: they change marks, and show them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.commands.framework import declare as options
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.commands.options.repository import Backups
+    from bkctl.repository.backup_dir.pins_tags import Marks
+
+Names = Annotated[
+    list[str], typer.Argument(metavar="NAME...", help="Backups; latest is the newest.")
+]
+
+
+def mark(
+    backups: Backups,
+    names: Sequence[str],
+    change: Callable[[Marks], Marks],
+    *,
+    as_json: bool,
+    wait_lock: int | None = None,
+) -> None:
+    """Change the marks of backups that are finished, all of which must be there."""
+    from bkctl.repository.backup_dir.pins_tags import change_marks, changed
+    from bkctl.repository.catalog.listing import open_backup, read_catalog
+    from bkctl.repository.locking.lock import of_marks, repository_lock
+
+    with backups.open() as storage:
+        storage.list_folders()  # or the lock would make a mistyped directory
+        # Or a prune might remove what has just been pinned.
+        with repository_lock(
+            storage, "pin", notify=options.notify, of=of_marks(), wait=wait_lock or 0
+        ):
+            catalog, store_id = read_catalog(storage), backups.store_id
+            chosen = [catalog.chains.find(name, store_id=store_id) for name in names]
+            for name, backup in zip(names, chosen, strict=True):
+                warn_of_skipped((), catalog.choice_warnings(backup, name, store_id=store_id))
+            found = {backup.name: backup.marks for backup in chosen}
+            for name, marks in found.items():
+                # Before the first one is changed: it is all of them or none.
+                changed(marks, change, f"{storage.url}: backup {name}")
+            marked = {
+                name: change_marks(storage, open_backup(storage, name), change) for name in found
+            }
+        if as_json:
+            print_json(
+                {
+                    "storage": storage.url,
+                    "backups": [
+                        {"name": name, "pinned": marks.is_pinned, "tags": list(marks.tags)}
+                        for name, marks in marked.items()
+                    ],
+                }
+            )
+            return
+        page = Page.of_stdout()
+        for name, marks in marked.items():
+            tags = f", tags {', '.join(marks.tags)}" if marks.tags else ""
+            page.line(f"{page.bold(name)}: {'pinned' if marks.is_pinned else 'not pinned'}{tags}")

@@ -1,0 +1,99 @@
+"""What `bkctl prune` and `bkctl delete` have in common: telling a plan, and carrying it out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Annotated, Any
+
+from bkctl.commands.framework import declare as options
+from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.signals import Stop, stop_on_signal
+from bkctl.errors import CancelledError
+from bkctl.process import interrupts
+from bkctl.ui.terminal import log
+
+if TYPE_CHECKING:
+    from bkctl.repository.locking.lock import RepositoryLock
+    from bkctl.repository.retention.prune import PrunePlan
+    from bkctl.storage.base import Storage
+
+DryRun = Annotated[bool, options.option("--dry-run", help="Only say what would go, and why.")]
+
+Planner = Callable[[], "PrunePlan"]
+# Of a plan, and the names of what is gone; None in a dry run.
+Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
+
+
+def tell_removal(make_plan: Planner, document: Document, *, as_json: bool) -> None:
+    """Say what would be removed; needs no lock."""
+    from bkctl.ui.reports import prunes
+    from bkctl.ui.terminal import output
+
+    plan = make_plan()
+    _warn(plan)
+    if as_json:
+        output.print_json(document(plan, None))
+    else:
+        prunes.print_plan(output.Page.of_stdout(), plan, dry_run=True)
+
+
+def remove(
+    storage: Storage,
+    command: str,
+    make_plan: Planner,
+    document: Document,
+    *,
+    as_json: bool,
+    wait_lock: int | None = None,
+) -> None:
+    """Remove what the plan has, which is made once the repository's lock is held."""
+    from bkctl.repository.locking.lock import repository_lock
+    from bkctl.repository.retention.prune import carry_out
+    from bkctl.ui.reports import prunes
+    from bkctl.ui.terminal import output
+
+    page = output.Page.of_stdout()
+    removed: list[str] = []
+    storage.list_folders()  # or the lock would make a mistyped directory
+    with (
+        stop_on_signal() as stop,
+        repository_lock(
+            storage,
+            command,
+            notify=options.notify,
+            wait=wait_lock or 0,
+            is_cancelled=stop.is_asked,
+        ) as lock,
+    ):
+        plan = make_plan()
+        _warn(plan)
+        if not as_json:
+            prunes.print_plan(page, plan, dry_run=False)
+        try:
+            for decision in carry_out(storage, plan, lambda: _check(lock, stop)):
+                removed.append(decision.name)
+                log.detail("removed", f"{decision.name}: removed", name=decision.name)
+        finally:
+            gone = [decision for decision in plan.removals if decision.name in removed]
+            tasks.tell(
+                document(plan, removed),
+                files=sum(decision.objects for decision in gone),
+                size=sum(decision.size for decision in gone),
+            )
+            if as_json:
+                output.print_json(document(plan, removed))
+            else:
+                prunes.print_outcome(page, plan, removed)
+
+
+def _check(lock: RepositoryLock, stop: Stop) -> None:
+    if stop.is_asked() and not interrupts.is_settled():
+        raise CancelledError(stop.signum, "the next prune does the rest")
+    lock.check()
+
+
+def _warn(plan: PrunePlan) -> None:
+    from bkctl.ui.reports import prunes
+
+    for warning in prunes.warnings(plan):
+        log.warning("damaged_backup", warning)

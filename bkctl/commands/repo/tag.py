@@ -1,0 +1,65 @@
+"""`bkctl tag`: changes the tags of backups."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.repo.pin_tag_common import Names, mark
+from bkctl.errors import UsageError
+
+HELP = """\
+Tags are words of your own, for bkctl list and for bkctl prune --keep-tag.
+
+\b
+Example:
+  bkctl tag latest --add monthly --storage local:///backups
+  bkctl tag 20261123T101500.000Z-full --remove monthly --add audit-2026 --storage local:///backups
+
+\b
+Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
+option: nothing was changed; 6 another run holds the repository's lock;
+129/130/143 interrupted.
+"""
+
+Add = Annotated[
+    list[str] | None, typer.Option("--add", metavar="TAG", help="Add this tag; repeatable.")
+]
+Remove = Annotated[
+    list[str] | None, typer.Option("--remove", metavar="TAG", help="Remove this tag; repeatable.")
+]
+Set = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="TAG", help="Have this tag in place of all others; repeatable."),
+]
+
+
+def tag(
+    *,
+    names: Names,
+    backups: Backups,
+    add: Add = None,
+    remove: Remove = None,
+    set_: Set = None,
+    wait_lock: WaitLock = None,
+    output: Output,
+) -> None:
+    """Change the tags of backups."""
+    from bkctl.repository.backup_dir.pins_tags import Marks, check_tag
+
+    if not (add or remove or set_):
+        raise UsageError("nothing to change; give --add, --remove or --set")
+    if set_ and (add or remove):
+        raise UsageError("--set excludes --add and --remove; give one or the other")
+    for tag_given in (*(add or ()), *(remove or ()), *(set_ or ())):
+        check_tag(tag_given)
+
+    def change(marks: Marks) -> Marks:
+        kept = set(set_ or marks.tags) - set(remove or ())
+        return replace(marks, tags=tuple(sorted(kept | set(add or ()))))
+
+    mark(backups, names, change, as_json=output.json, wait_lock=wait_lock)

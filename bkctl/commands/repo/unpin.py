@@ -1,0 +1,33 @@
+"""`bkctl unpin`: lets backups be pruned again."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.repo.pin_tag_common import Names, mark
+
+HELP = """\
+What the backup builds on can go again, too, unless something else keeps it. Tags stay.
+
+\b
+Example:
+  bkctl unpin 20261123T101500.000Z-full --storage local:///backups
+
+\b
+Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
+option: nothing was changed; 6 another run holds the repository's lock;
+129/130/143 interrupted.
+"""
+
+
+def unpin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
+    """Unpin backups."""
+    mark(
+        backups,
+        names,
+        lambda marks: replace(marks, is_pinned=False),
+        as_json=output.json,
+        wait_lock=wait_lock,
+    )

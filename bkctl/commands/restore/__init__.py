@@ -1,0 +1,1 @@
+"""The commands that get data out of backups: restore and export."""

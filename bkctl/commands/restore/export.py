@@ -1,0 +1,353 @@
+"""`bkctl export`: writes tables as Parquet, CSV or SQL, out of backups or straight from stores."""
+
+from __future__ import annotations
+
+import contextlib
+from enum import Enum
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from msgspec.structs import replace
+
+from bkctl.commands.framework import declare as options
+from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.declare import option, parse_ts, required
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.output import Output
+from bkctl.commands.options.output_files import GroupReadable
+from bkctl.commands.options.raw_kv import RawOfVersion
+from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.store import Dbs, SourceAccess
+from bkctl.commands.options.table_filter import Filter, table_filter
+from bkctl.commands.parsing.sizes_durations import size
+from bkctl.commands.parsing.storage_url import typed_storage
+from bkctl.commands.restore.export_sources import of_chain, of_stores, stores_to_read
+from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.job_count import bounded_jobs, telling_jobs
+from bkctl.commands.runtime.signals import stop_on_signal
+from bkctl.errors import (
+    CancelledError,
+    CorruptionError,
+    KeyIsLockedError,
+    UsageError,
+    missing_library,
+)
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.reports.exports import export_document, print_export, without_names
+from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import table_names as naming
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.export.model.report import ExportReport
+    from bkctl.export.model.request import ExportRequest
+    from bkctl.export.sources.source import Contents
+
+HELP = """\
+Tables as files, with no cluster: of a backup with all it builds on (its NAME, latest, the default,
+or --at TS for the newest that ends there or before), or straight from the stores of a TiKV cluster
+(--db), be it dead. Files are named as TiDB's dumpling names them, with the statements that make
+databases and tables beside them. A CSV or SQL export includes load.sh, which loads it into TiDB,
+MySQL or MariaDB, and lightning.toml for TiDB Lightning. Generated columns are left out of the rows.
+
+Keys of no table (TiKV without TiDB, raw pairs) come as a table tikv.pairs: key, value, time of
+commit, expiry. --to must be empty; it is whole once it has a file metadata. What a type of Parquet
+cannot hold (0000-00-00) is written as text in that column, and said.
+
+\b
+Example:
+  bkctl export --storage local:///backups --to /exports/monday --format parquet
+  bkctl export --db '/disks/tikv*' --to s3://lake/orders --format csv --filter 'shop.*'
+  bkctl export --storage /backups --to /exports/sql --format sql --at 2026-11-24T01:00:00Z
+
+\b
+Exit codes: 0 exported; 1 failed; 2 bad option, unreadable input, or --to is not
+free: nothing was started; 3 some ranges failed, what is finished is kept for
+--resume; 4 the same, all of them on locked keys; 5 the backup is damaged;
+6 another run writes there; 7 of some regions fewer than a majority of voters
+were available (--allow-minority); 8 rows were left out (--skip-damaged), or
+tables that bkctl cannot export; 129/130/143 interrupted.
+"""
+_OF_BACKUPS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
+_OF_STORES = frozenset(
+    {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
+    | {"master_key"}
+)
+"""Options that only one of the two has a use for."""
+_FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
+_MAX_SHOWN = 50
+_SALVAGE_HINT = (
+    "--skip-damaged leaves out what a damaged store cannot tell; of a cluster's stores, leave the "
+    "damaged one out"
+)
+_EMPTY = "there was nothing to export as of then"
+
+
+class Format(str, Enum):
+    """What rows are written as."""
+
+    PARQUET = "parquet"
+    CSV = "csv"
+    SQL = "sql"
+
+
+class Codec(str, Enum):
+    """How files are compressed."""
+
+    NONE = "none"
+    ZSTD = "zstd"
+    GZIP = "gzip"
+    SNAPPY = "snappy"
+
+
+class KeysAs(str, Enum):
+    """How keys of no table are written."""
+
+    HEX = "hex"
+    ESCAPED = "escaped"
+    RAW = "raw"
+
+
+Names = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[NAME]", help="The backup; default: latest."),
+]
+
+
+class Files(OptionGroup, frozen=True):
+    """Files"""
+
+    to: Annotated[
+        str | None,
+        option("--to", metavar="DIR|URL", help="An empty folder, here or in a cloud's storage."),
+    ] = None
+    format: Annotated[Format, option("--format", help="What rows are written as.")] = Format.CSV
+    file_size: Annotated[
+        str, option("--file-size", metavar="SIZE", help="After how many bytes a file ends.")
+    ] = "256MiB"
+    compression: Annotated[
+        Codec | None,
+        option("--compression", help="Default: zstd for parquet, none for csv and sql."),
+    ] = None
+    time_zone: Annotated[
+        str,
+        option(
+            "--time-zone", metavar="ZONE", help="CSV: the zone of TIMESTAMPs, like Europe/Berlin."
+        ),
+    ] = "UTC"
+    key_format: Annotated[
+        KeysAs, option("--key-format", help="How keys of no table are written.")
+    ] = KeysAs.HEX
+
+    def codec(self) -> str:
+        """How files are compressed; UsageError for what the format does not have."""
+        if self.compression is None:
+            return "zstd" if self.format is Format.PARQUET else "none"
+        if self.compression is Codec.SNAPPY and self.format is not Format.PARQUET:
+            raise UsageError("--compression snappy is for parquet; choose zstd, gzip or none")
+        return self.compression.value
+
+
+At = Annotated[
+    int | None,
+    option(
+        "--at",
+        metavar="TS",
+        parser=parse_ts,
+        help="As of when: the newest backup up to then, or the stores at that time.",
+    ),
+]
+Resume = Annotated[bool, option("--resume", help="Continue an unfinished export in --to.")]
+SkipDamaged = Annotated[
+    bool,
+    option("--skip-damaged", help="Leave out what is damaged, and list it."),
+]
+
+
+def export(
+    ctx: typer.Context,
+    *,
+    names: Names = None,
+    backups: Backups,
+    db: Dbs = None,
+    at: At = None,
+    files: Files,
+    tables: Filter = None,
+    resume: Resume = False,
+    dry_run: options.DryRun = False,
+    allow_gaps: options.AllowGaps = False,
+    skip_damaged: SkipDamaged = False,
+    access: SourceAccess,
+    raw: RawOfVersion,
+    jobs: options.Jobs = None,
+    rate_limit: options.RateLimit = None,
+    encryption: Encryption,
+    group_readable: GroupReadable = False,
+    progress: options.Progress = options.ProgressMode.AUTO,
+    output: Output,
+) -> None:
+    """Export tables and say what came of it."""
+    request = _request(
+        files, tables, access, bounded_jobs(jobs), rate_limit, resume, allow_gaps, skip_damaged
+    )
+    from bkctl.export.output.check_destination import folder_of
+    from bkctl.export.output.destination import Destination
+    from bkctl.export.run import export as export_rows
+    from bkctl.export.run import export_workers, plan_export
+    from bkctl.storage.url import load_backend, open_storage
+    from bkctl.tidb.schema.table_names import TableNames
+    from bkctl.ui.progress.listeners import make_listener
+
+    is_of_stores = bool(db) and _is_of_stores(ctx, backups.storage)
+    _check_options(ctx, is_of_stores=is_of_stores)
+    folder, name = folder_of(request.to)
+    load_backend(folder)
+    with (
+        export_workers(request.jobs) as executor,
+        stop_on_signal() as stop,
+        open_storage(folder) as storage,
+    ):
+        destination = Destination(storage, name)
+        contents: contextlib.AbstractContextManager[Contents]
+        if db and is_of_stores:
+            request = replace(request, is_now=at is None)
+            stores = stores_to_read(
+                request, db, names, at, access, raw, backups.store_id, destination
+            )
+            contents = of_stores(stores, request, destination, executor, stop.is_asked)
+        else:
+            contents = of_chain(request, backups, names, at, encryption, destination)
+        with contents as found:
+            naming.use(TableNames.of(found.schemas.tables))
+            if dry_run:
+                destination.is_begun(resumes=resume)
+                report = plan_export(request, found)
+            else:
+                listener = telling_jobs(make_listener(progress.value, says_why=False), jobs)
+                report = export_rows(
+                    request, found, destination, executor, listener, stop.is_asked, options.notify
+                )
+    tell(report, as_json=output.json)
+    if report.is_cancelled:
+        raise CancelledError(stop.signum, "--resume goes on with what is finished")
+    if code := exit_code(report):
+        raise typer.Exit(code)
+
+
+def _is_of_stores(ctx: typer.Context, storage: str | None) -> bool:
+    """Whether --db counts and not --storage: a backup's settings have both."""
+    if storage is None:
+        return True
+    by_hand = [name for name in ("db", "storage") if not value_origin(ctx, name)]
+    if len(by_hand) > 1:
+        raise UsageError("--db and --storage exclude each other: stores, or backups")
+    return by_hand == ["db"]
+
+
+def _check_options(ctx: typer.Context, *, is_of_stores: bool) -> None:
+    """Raise UsageError for options that were given by hand, and would change nothing."""
+    unread = _OF_BACKUPS if is_of_stores else _OF_STORES
+    for parameter in ctx.command.params:
+        source = ctx.get_parameter_source(parameter.name or "")
+        if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
+            what = "stores (--db)" if is_of_stores else "backups (--storage)"
+            raise UsageError(f"{parameter.opts[0]} says nothing of {what}; leave it out")
+
+
+def _request(
+    files: Files,
+    tables: list[str] | None,
+    access: SourceAccess,
+    jobs: int,
+    rate_limit: str | None,
+    resume: bool,
+    allow_gaps: bool,
+    skip_damaged: bool,
+) -> ExportRequest:
+    to = required("--to", files.to)
+    try:
+        import pyarrow  # noqa: F401 - what all of it is made with
+    except ImportError:
+        raise missing_library("bkctl export", "pyarrow>=19") from None
+    from bkctl.export.formats.time_zone import zone_of
+    from bkctl.export.model.raw_kv import ExportKeyFormat
+    from bkctl.export.model.request import ExportRequest
+
+    zone_of(files.time_zone)
+    if files.format is not Format.CSV and files.time_zone != "UTC":
+        raise UsageError("--time-zone is for --format csv; others have TIMESTAMPs in UTC")
+    return ExportRequest(
+        to=typed_storage(to),
+        file_format=files.format.value,
+        compression=files.codec(),
+        file_size=size("--file-size", files.file_size),
+        tables=table_filter(tables),
+        time_zone=files.time_zone,
+        key_format=ExportKeyFormat(files.key_format.value),
+        jobs=jobs,
+        rate_limit=options.bytes_a_second(rate_limit),
+        work_dir=access.work_dir,
+        resume=resume,
+        allow_gaps=allow_gaps,
+        skips_damaged=skip_damaged,
+    )
+
+
+def exit_code(report: ExportReport) -> int:
+    """What the command ends with."""
+    kinds = {failure.kind for failure in report.failures}
+    if kinds == {KeyIsLockedError.kind}:
+        return _LOCKED
+    if kinds:
+        return _DAMAGED if CorruptionError.kind in kinds and report.backups else _FAILED
+    if report.damaged or report.left_out:
+        return _PARTIAL
+    return _MINORITY if report.minority else 0
+
+
+def tell(report: ExportReport, *, as_json: bool) -> None:
+    """Say what came of an export, or would."""
+    if redaction.is_on():
+        report = without_names(report)
+    _warn(report)
+    document = export_document(report)
+    tasks.tell(
+        document,
+        files=sum(table.files for table in report.tables),
+        size=report.size,
+        errors=(
+            *(Failure(failure.kind, failure.message) for failure in report.failures),
+            *(Failure("other", str(table)) for table in report.left_out),
+        ),
+    )
+    if as_json:
+        print_json(document)
+    else:
+        print_export(Page.of_stdout(), report)
+
+
+def _warn(report: ExportReport) -> None:
+    for note in report.notes[:_MAX_SHOWN]:
+        log.warning("note", note)
+    if len(report.notes) > _MAX_SHOWN:
+        log.warning("note", f"and {len(report.notes) - _MAX_SHOWN:,} more notes (see --json)")
+    for table in report.left_out:
+        log.error("table_left_out", str(table))
+    if report.minority:
+        count = len(report.minority)
+        log.warning(
+            "minority",
+            f"of {count:,} {'region' if count == 1 else 'regions'} fewer than a majority of voters "
+            "were available: what they lack of acknowledged writes, nobody knows",
+            regions=count,
+        )
+    reasons = dict.fromkeys((failure.kind, failure.message) for failure in report.failures)
+    for kind, message in list(reasons)[:_MAX_SHOWN]:
+        log.error("range_failed", f"{kind}: {message}", kind=kind)
+    if len(reasons) > _MAX_SHOWN:
+        log.error("range_failed", f"and {len(reasons) - _MAX_SHOWN:,} more (see --json)")
+    if not report.backups and any(kind == CorruptionError.kind for kind, _ in reasons):
+        log.info("notice", _SALVAGE_HINT)
+    if report.is_whole and not report.rows and not report.left_out:
+        log.warning("empty", _EMPTY)

@@ -1,0 +1,141 @@
+"""What `bkctl export` reads: a backup with all it builds on, or stores."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+
+from bkctl.codec.tso import parse_timestamp
+from bkctl.commands.framework import declare as options
+from bkctl.commands.options.region_map import region_map_loader
+from bkctl.commands.options.time_range import check_clock
+from bkctl.errors import UsageError
+
+if TYPE_CHECKING:
+    from bkctl.backup.dispatch.local_executor import LocalExecutor
+    from bkctl.backup.model.request import BackupRequest, RegionMapLoader
+    from bkctl.cluster.regions import RecordSource
+    from bkctl.commands.options.encryption import Encryption
+    from bkctl.commands.options.raw_kv import RawOfVersion
+    from bkctl.commands.options.repository import Backups
+    from bkctl.commands.options.store import SourceAccess
+    from bkctl.export.model.request import ExportRequest
+    from bkctl.export.output.destination import Destination
+    from bkctl.export.sources.source import Contents
+    from bkctl.regions.region_map import RegionMap, Skipped
+
+
+def of_chain(
+    request: ExportRequest,
+    backups: Backups,
+    names: list[str] | None,
+    at: int | None,
+    encryption: Encryption,
+    destination: Destination,
+) -> contextlib.AbstractContextManager[Contents]:
+    """The backup that is meant, with all it builds on; what was begun goes on with its own."""
+    from bkctl.export.sources.from_chain import chain_contents
+
+    if names and len(names) > 1:
+        raise UsageError(f"{names[1]!a}: one backup at a time; give one NAME")
+    name = names[0] if names else None
+    if name is not None and at is not None:
+        raise UsageError("NAME and --at exclude each other; give one of them")
+    if backups.storage is None:
+        raise UsageError(
+            "nothing to export is given; give --storage (like local:///backups) or --db (like "
+            "/var/lib/tikv)"
+        )
+    if request.resume and name is None and at is None:
+        name = destination.begun_backup()
+    cipher = encryption.cipher()
+    return chain_contents(
+        backups.spec(cipher),
+        name,
+        at,
+        request,
+        store_id=backups.store_id,
+        cipher=cipher,
+    )
+
+
+def stores_to_read(
+    request: ExportRequest,
+    db: list[str],
+    more: list[str] | None,
+    at: int | None,
+    access: SourceAccess,
+    raw: RawOfVersion,
+    store_id: int | None,
+    destination: Destination,
+) -> BackupRequest:
+    """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
+    from bkctl.backup.model.request import BackupRequest
+    from bkctl.backup.model.scope import Scope
+    from bkctl.export.model.request import PIECE_SIZE
+    from bkctl.export.output.check_destination import folder_of
+    from bkctl.store.datadir.layout import is_in_use
+
+    first, *others = access.openings(
+        [*db, *(more or ())], api_version=raw.api_number, store_id=store_id
+    )
+    if request.skips_damaged and not others:  # of several, a damaged one is to be left out
+        first = structs.replace(first, salvages=True)
+    if at is None:
+        check_clock(store.path for store in (first, *others))
+        begun = destination.begun().get("end_ts") if request.resume else None
+        at = begun if isinstance(begun, int) else parse_timestamp("now")
+    return BackupRequest(
+        source=first,
+        others=tuple(others),
+        chooses=True,
+        allow_minority=access.allow_minority,
+        load_regions=_regions(store_id),
+        storage=folder_of(request.to)[0],
+        scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
+        store_id=store_id,
+        jobs=request.jobs,
+        piece_size=PIECE_SIZE,
+        resolve_locks=not any(is_in_use(each.path) for each in (first, *others)) and not raw.raw,
+        schemas=False,
+        allow_gaps=request.allow_gaps,
+        rate_limit=request.rate_limit,
+    )
+
+
+def _regions(store_id: int | None) -> RegionMapLoader:
+    """The regions of the store's own records; a RocksDB that TiKV did not make has none."""
+    by_store, whole = region_map_loader("store", store_id), region_map_loader("none")
+
+    def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
+        # All are counted: to stop at the first would end the process that reads them.
+        return (by_store if sum(1 for _ in source.region_records()) else whole)(source)
+
+    return load
+
+
+@contextlib.contextmanager
+def of_stores(
+    stores: BackupRequest,
+    request: ExportRequest,
+    destination: Destination,
+    executor: LocalExecutor,
+    is_cancelled: object,
+) -> Iterator[Contents]:
+    """Stores, pinned and planned within the block."""
+    from bkctl.export.sources.from_stores import store_contents
+
+    assert callable(is_cancelled)
+    with store_contents(
+        stores,
+        request,
+        destination.name,
+        destination.storage,
+        executor,
+        is_cancelled,
+        options.notify,
+    ) as contents:
+        yield contents

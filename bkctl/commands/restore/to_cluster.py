@@ -1,0 +1,266 @@
+"""`bkctl restore --pd`: options of a restore into a living cluster, and what is said of it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.declare import ProgressMode, option
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.parsing.sizes_durations import size
+from bkctl.commands.restore.overwrite import AsNew
+from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.errors import UsageError
+from bkctl.process import interrupts
+from bkctl.ui.metrics.outcome import Failure
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from bkctl.maintain.check.file import Finding
+    from bkctl.restore.cluster.run import ClusterRequest, ClusterResult
+    from bkctl.restore.cluster.verify import Sums
+    from bkctl.restore.plan import RestorePlan, RestoreRequest
+    from bkctl.security import Tls
+    from bkctl.ui.terminal.output import Page
+
+_MAX_SHOWN = 50
+
+
+def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: str | None) -> str | None:
+    """A parameter's value from the command line, and from nowhere else."""
+    source = ctx.get_parameter_source(param.name or "")
+    return value if source is not None and source.name == "COMMANDLINE" else None
+
+
+# Variables and files name the PD that backups ask: nothing is to be put into that cluster by them.
+Pd = Annotated[
+    str | None,
+    typer.Option(
+        "--pd",
+        metavar="HOST:PORT",
+        callback=only_if_given,
+        help="Restore into this PD's living cluster; several with commas. Only the command line's "
+        "counts.",
+    ),
+]
+
+
+class IntoCluster(OptionGroup, frozen=True):
+    """Into a living cluster"""
+
+    pd: Pd = None
+    as_new: AsNew = False
+    into_nonempty: Annotated[
+        bool,
+        option(
+            "--into-nonempty", help="With --pd: let data stay that the cluster has of these keys."
+        ),
+    ] = False
+    resume: Annotated[
+        bool, option("--resume", help="With --pd: go on with a restore that was not finished.")
+    ] = False
+    verify: Annotated[
+        bool, option("--verify", help="With --pd: read all back, and compare it with the backup.")
+    ] = False
+    disable_ttl: Annotated[
+        bool,
+        option(
+            "--disable-ttl",
+            help="With --pd: restore TiDB's tables with TTL_ENABLE='OFF', so that TTL jobs do not "
+            "delete restored rows.",
+        ),
+    ] = False
+    region_size: Annotated[
+        str | None,
+        option(
+            "--region-size",
+            metavar="SIZE",
+            help="With --pd: data for a new region; default: 96MiB.",
+        ),
+    ] = None
+
+    def request(
+        self, what: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
+    ) -> ClusterRequest:
+        """What is asked for, of the cluster of `pd`."""
+        from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
+
+        if self.disable_ttl and self.as_new:
+            raise UsageError(
+                "--disable-ttl cannot be used with --as-new, which does not change schemas. Remove "
+                "it, and run SET GLOBAL tidb_ttl_job_enable = OFF in TiDB before the restore."
+            )
+        region_size = DEFAULT_REGION_SIZE
+        if self.region_size:
+            region_size = size("--region-size", self.region_size)
+        return ClusterRequest(
+            what,
+            pd,
+            tls,
+            into_nonempty=self.into_nonempty,
+            resume=self.resume,
+            read_back=self.verify,
+            rate_limit=what.rate_limit,
+            region_size=region_size,
+            work_dir=work_dir,
+            disable_ttl=self.disable_ttl,
+        )
+
+
+def tell_restore(
+    document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
+) -> None:
+    """Tell those who watch over a restore, of whatever kind, what came of it."""
+    tasks.tell(
+        document,
+        name=plan.chain[-1].name,
+        files=len(plan.files),
+        size=plan.size,
+        errors=[
+            *(Failure("corruption", str(finding)) for finding in findings),
+            *(Failure("other", message) for message in failures),
+        ],
+    )
+
+
+def into_cluster(
+    request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
+) -> int:
+    """Restore, or only plan it, and say what came of it; the exit code."""
+    from bkctl.commands.restore import pd_settings as restore_settings
+    from bkctl.restore.cluster.run import plan_into_cluster, restore_into_cluster
+    from bkctl.ui.progress.transfer import TransferLine
+
+    if dry_run:
+        result = plan_into_cluster(request)
+    else:
+        line = TransferLine(progress.value)
+        try:
+            result = restore_into_cluster(
+                request, lambda message: log.warning("cluster", message), line.show
+            )
+            interrupts.settle()
+        finally:
+            line.close()
+    document = _document(request, result, dry_run=dry_run)
+    settings = result.settings
+    failures = (
+        list(restore_settings.describe_failures(settings, dry_run=dry_run)) if settings else []
+    )
+    document["settings"] = (
+        restore_settings.build_document(settings, dry_run=dry_run) if settings else None
+    )
+    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
+    tell_restore(document, result.plan, result.findings, failures)
+    if as_json:
+        print_json(document)
+    else:
+        page = Page.of_stdout()
+        _print(page, request, result, dry_run=dry_run)
+        if settings:
+            restore_settings.print_report(page, settings, dry_run=dry_run)
+    for message in (
+        restore_settings.describe_warnings(settings, dry_run=dry_run) if settings else ()
+    ):
+        log.warning("settings", message)
+    for message in failures:
+        log.error("settings", message)
+    if result.findings or result.differences:
+        return 5
+    return 1 if failures else 0
+
+
+def _status(result: ClusterResult, *, dry_run: bool) -> str:
+    if result.findings:
+        return "damaged"
+    if result.differences:
+        return "different"
+    if result.has_failed_settings:
+        return "incomplete"
+    return "planned" if dry_run else "ok"
+
+
+def _document(
+    request: ClusterRequest, result: ClusterResult, *, dry_run: bool
+) -> dict[str, object]:
+    plan = result.plan
+    return {
+        "pd": request.pd,
+        "cluster_id": result.cluster_id,
+        "status": _status(result, dry_run=dry_run),
+        "backups": [backup.name for backup in plan.chain],
+        "mode": plan.chain[-1].facts.mode,
+        "end_ts": plan.end_ts,
+        "files": len(plan.files),
+        "size": plan.size,
+        "files_taken_up": result.taken_up,
+        "regions": result.regions,
+        "regions_to_split": result.borders,
+        "pairs_read_back": result.pairs_read,
+        "differences": [
+            {
+                "start_key": each.keys.start_key.hex().upper(),
+                "end_key": each.keys.end_key.hex().upper(),
+                "expected": _sums(each.expected),
+                "found": _sums(each.found),
+            }
+            for each in result.differences
+        ],
+        "damages": [
+            {"file": finding.file, "offset": finding.offset, "what": finding.what}
+            for finding in result.findings
+        ],
+        "seconds": result.seconds,
+    }
+
+
+def _sums(sums: Sums) -> dict[str, int]:
+    return {"kvs": sums.pairs, "bytes": sums.size, "crc64xor": sums.crc64xor}
+
+
+def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_run: bool) -> None:
+    plan = result.plan
+    where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
+    if result.findings:
+        state = "the backup is damaged; what is restored until then stays"
+        state = "nothing is restored, as the backup is damaged" if not result.cluster_id else state
+    elif dry_run:
+        state = "would be restored into, nothing is done"
+    elif result.has_failed_settings:
+        state = "the data is restored, but PD did not accept all settings"
+    else:
+        state = f"restored in {format_duration(result.seconds)}"
+    page.line(f"{page.bold(where)}: {state}")
+    page.line(f"  from    {' → '.join(backup.name for backup in plan.chain)}")
+    if plan.end_ts:
+        page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
+    parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
+    if result.taken_up:
+        parts.append(f"{format_count(result.taken_up)} of them by an earlier run")
+    page.line(f"  files   {', '.join(parts)}")
+    if result.cluster_id:
+        split = "to be split" if dry_run else "split"
+        more = f", {split} at {format_count(result.borders, 'border')}" if result.borders else ""
+        page.line(f"  regions {result.regions:,}{more}")
+    if result.pairs_read is not None:
+        equal = "not as in the backup" if result.differences else "as in the backup"
+        page.line(f"  read    {result.pairs_read:,} pairs, {equal}")
+    lines = [str(finding) for finding in result.findings]
+    for each in result.differences:
+        start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()
+        lines.append(
+            f"keys [{start}, {end}): {each.found.pairs:,} pairs with {each.found.size:,} bytes, "
+            f"where the backup has {each.expected.pairs:,} with {each.expected.size:,}"
+        )
+    for line in lines[:_MAX_SHOWN]:
+        page.line(f"  {line}")
+    if len(lines) > _MAX_SHOWN:
+        page.line(f"  and {len(lines) - _MAX_SHOWN:,} more (see --json)")

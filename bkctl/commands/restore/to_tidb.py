@@ -1,0 +1,208 @@
+"""`bkctl restore --pd --tidb`: how tables come into a cluster in use, and the report."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from bkctl.codec.saved_text import decode_text
+from bkctl.codec.tso import format_ts
+from bkctl.commands.framework.declare import option
+from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.restore.to_cluster import only_if_given, tell_restore
+from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.errors import UsageError
+from bkctl.process import interrupts
+from bkctl.process.files.small import read_small
+from bkctl.process.shortage import reason_of
+from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.tikv.sql import SqlServer
+from bkctl.ui.terminal import log
+from bkctl.ui.terminal.human import format_count, format_duration, format_size
+from bkctl.ui.terminal.output import Page, print_json
+
+if TYPE_CHECKING:
+    from bkctl.restore.cluster.run import ClusterRequest
+    from bkctl.restore.tidb.run import RestoredTable, TablesResult
+    from bkctl.ui.terminal.output import Page
+
+PASSWORD = "BKCTL_TIDB_PASSWORD"
+_MAX_PASSWORD_BYTES = 4096
+_MAX_SHOWN = 50
+_DIFFERENT, _PARTIAL = 5, 8
+
+# As with --pd: no variable or file is to choose the cluster that is written to.
+TiDb = Annotated[
+    str | None,
+    typer.Option(
+        "--tidb",
+        metavar="HOST:PORT",
+        callback=only_if_given,
+        help="With --pd: tables, under new ids, into a cluster in use, by this TiDB of it.",
+    ),
+]
+
+
+class IntoTidb(OptionGroup, frozen=True):
+    """Into a TiDB in use"""
+
+    tidb: TiDb = None
+    rename: Annotated[
+        list[str] | None,
+        option(
+            "--rename",
+            metavar="OLD=NEW",
+            help="With --tidb: another name for a table (shop.orders=shop.orders_old) or a "
+            "database.",
+        ),
+    ] = None
+    tidb_user: Annotated[
+        str,
+        option(
+            "--tidb-user",
+            metavar="NAME",
+            help=f"The user in that TiDB; the password is in {PASSWORD}.",
+        ),
+    ] = "root"
+    tidb_password_file: Annotated[
+        Path | None,
+        option("--tidb-password-file", metavar="FILE", help="A file with that TiDB's password."),
+    ] = None
+    tidb_ca: Annotated[
+        Path | None,
+        option(
+            "--tidb-ca",
+            metavar="FILE",
+            help="TLS to that TiDB: whose certificate to trust, in PEM.",
+        ),
+    ] = None
+
+    def password(self) -> str:
+        """What the file or the variable says; UsageError for a file that cannot be read."""
+        file = self.tidb_password_file
+        if file is None:
+            return os.environ.get(PASSWORD, "")
+        try:
+            return decode_text(read_small(file, _MAX_PASSWORD_BYTES, waits=True)).rstrip("\r\n")
+        except (OSError, ValueError) as e:
+            why = reason_of(e) if isinstance(e, OSError) else "is no text"
+            raise UsageError(f"--tidb-password-file {file}: {why}") from None
+
+
+def into_tidb(
+    request: ClusterRequest, address: str, tidb: IntoTidb, as_json: bool, *, dry_run: bool
+) -> int:
+    """Restore tables, or only plan it, and say what came of it; the exit code."""
+    from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
+
+    what = request.what
+    for name, is_given in (
+        ("--start-key and --end-key", what.start_key or what.end_key),
+        ("--into-nonempty", request.into_nonempty),
+        ("--resume", request.resume),
+        ("--allow-gaps", what.allow_gaps),
+    ):
+        if is_given:
+            raise UsageError(f"--tidb restores whole tables: leave out {name}")
+    server = SqlServer.at(address, tidb.tidb_user, tidb.password(), tidb.tidb_ca)
+    tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()))
+    if dry_run:
+        result = plan_tables(tables)
+    else:
+        result = restore_tables(tables, lambda message: log.warning("cluster", message))
+        interrupts.settle()
+    document = _document(request, result, dry_run=dry_run)
+    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
+    tell_restore(document, result.plan, result.findings)
+    for each in result.left_out:
+        log.error("table_left_out", f"table {each.old_name}: is not restored: {each.left_out}")
+    if as_json:
+        print_json(document)
+    else:
+        _print(Page.of_stdout(), request, result, dry_run=dry_run)
+    if result.findings or result.is_different:
+        return _DIFFERENT
+    return _PARTIAL if result.left_out else 0
+
+
+def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
+    status = "planned" if dry_run else "partial" if result.left_out else "ok"
+    status = "different" if result.is_different else "damaged" if result.findings else status
+    return {
+        "pd": request.pd,
+        "cluster_id": result.cluster_id,
+        "status": status,
+        "backups": [backup.name for backup in result.plan.chain],
+        "end_ts": result.plan.end_ts,
+        "tables": [
+            {
+                "name": each.new_name,
+                "from": each.old_name,
+                "kind": each.kind,
+                "rows": each.rows,
+                "bytes": each.size,
+                "notes": list(each.notes),
+                "problem": each.problem,
+                "stands_as": each.temporary,
+                "left_out": each.left_out,
+            }
+            for each in result.tables
+        ],
+        "damages": [
+            {"file": finding.file, "offset": finding.offset, "what": finding.what}
+            for finding in result.findings
+        ],
+        "seconds": result.seconds,
+    }
+
+
+def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> None:
+    restored = [each for each in result.tables if not each.problem and not each.left_out]
+    where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
+    tables = format_count(len(restored), "table")
+    if result.findings:
+        state = "nothing is restored, as the backup is damaged"
+    elif dry_run:
+        state = f"{tables} would be restored, nothing is done"
+    else:
+        state = f"{tables} restored in {format_duration(result.seconds)}"
+    if failed := sum(bool(each.problem) for each in result.tables):
+        state += f"; {format_count(failed, 'table')} failed the checks"
+    if result.left_out:
+        state += f"; {format_count(len(result.left_out), 'table')} left out"
+    page.line(f"{page.bold(where)}: {state}")
+    page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
+    if end_ts := result.plan.end_ts:
+        page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
+    # Tables that need attention are always listed, however many others there are.
+    shown = [
+        each
+        for number, each in enumerate(result.tables)
+        if number < _MAX_SHOWN or each.problem or each.left_out or each.notes
+    ]
+    for each in shown:
+        _print_table(page, each)
+    if len(result.tables) > len(shown):
+        page.line(f"  and {len(result.tables) - len(shown):,} more (see --json)")
+    for finding in result.findings[:_MAX_SHOWN]:
+        page.line(f"  {finding}")
+
+
+def _print_table(page: Page, each: RestoredTable) -> None:
+    parts = [each.new_name if each.kind == "table" else f"{each.new_name}, a {each.kind}"]
+    if each.new_name != each.old_name:
+        parts.append(f"from {each.old_name}")
+    if each.rows is not None:
+        parts.append(format_count(each.rows, "row"))
+    if each.size is not None:
+        parts.append(format_size(each.size))
+    page.line(f"  table   {', '.join(parts)}")
+    if each.left_out:
+        page.line(f"          left out: {each.left_out}")
+    if each.problem:
+        page.line(f"          {each.problem}; it stands as {each.temporary}")
+    for note in each.notes:
+        page.line(f"          {note}")

@@ -1,0 +1,1 @@
+"""What runs around every command: reporting, hooks, signals and exit codes."""
