@@ -28,9 +28,9 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from examples.make_store import Made, make_store, region_map_of
-from tests import forked
-from tests.archive.br_rules import problems_of
-from tests.archive.br_tables import TablesArchive
+from tests.support import forked
+from tests.support.br.rules import problems_of
+from tests.support.br.table_rules import TablesArchive
 
 if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints

@@ -12,9 +12,9 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import parse_written, table_prefix
 from examples.tikv_store import TikvStore
-from tests.archive.br_archives import BrArchive, schema
-from tests.archive.made_backups import put
-from tests.commands.console import bkctl
+from tests.support.br.archives import BrArchive, schema
+from tests.support.console import bkctl
+from tests.support.handmade_backups import put
 
 KEY = Cipher("aes128-ctr", bytes(range(16)))
 WITH_KEY = ("--crypter.method", KEY.method, "--crypter.key", KEY.key.hex())

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.console import bkctl
-from tests.oracles import require_shared
+from tests.support.console import bkctl
+from tests.support.oracles import require_shared
 
 pytestmark = pytest.mark.thorough
 

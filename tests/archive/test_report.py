@@ -10,7 +10,7 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 U64 = st.integers(0, 2**64 - 1)
 KEY = st.binary(max_size=30)

@@ -19,11 +19,11 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.write.writer import Compression
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, cut_short, files_of, request
-from tests.forked import started
-from tests.model import History
-from tests.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
-from tests.soak import some
+from tests.support.backup_model import History
+from tests.support.forked import started
+from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
+from tests.support.soak import some
+from tests.support.take_backup import Quiet, backup, cut_short, files_of, request
 
 STORES = ["mvcc-short", "mvcc-long"]
 ALL = tuple(itertools.product(STORES, ["zstd", "lz4", "snappy", "none"], [1, 2]))

@@ -12,8 +12,8 @@ import pytest
 from bkctl.backup import pipeline as taking
 from bkctl.codec.cipher import Cipher
 from examples.tikv_store import TikvStore
-from tests.backup.nights import at, by_timestamps, chain_shows, store_shows
-from tests.commands.console import Outcome, bkctl
+from tests.support.backup_schedule import at, by_timestamps, chain_shows, store_shows
+from tests.support.console import Outcome, bkctl
 from tests.tidb.made import row_key
 from tests.tidb.stores import opened
 

@@ -21,9 +21,9 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.sst.write.writer import Compression
-from tests.backup.helpers import backup, files_of, whole
 from tests.backup.layered import NEW, OLD, LayeredStore, raw_key
-from tests.soak import rounds
+from tests.support.soak import rounds
+from tests.support.take_backup import backup, files_of, whole
 
 pytestmark = pytest.mark.thorough
 

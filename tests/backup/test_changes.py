@@ -23,12 +23,12 @@ from bkctl.store.db.database import Database
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
-from tests.histories import histories, windows
-from tests.model import History
-from tests.oracles import bench_tool, read_oracle
-from tests.soak import rounds
 from tests.sst.table_builder import TableBuilder, internal
+from tests.support.backup_model import History
+from tests.support.histories import histories, windows
+from tests.support.oracles import bench_tool, read_oracle
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 
 Entry = tuple[bytes, bytes]
 

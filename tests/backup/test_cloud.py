@@ -11,12 +11,12 @@ from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.helpers import backup, whole
-from tests.oracles import OracleLine, read_oracle, require_shared
-from tests.soak import some
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import Fault, FaultProxy, one_in
+from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.soak import some
+from tests.support.take_backup import backup, whole
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -32,9 +32,9 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, request, whole
-from tests.kept_open import KeptOpen
-from tests.soak import rounds
+from tests.support.open_store import KeptOpen
+from tests.support.soak import rounds
+from tests.support.take_backup import Quiet, backup, request, whole
 
 ROUNDS = rounds(2, soak=120)
 KEYS = [b"k%02d" % i for i in range(24)]

@@ -31,9 +31,9 @@ from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
 from examples.make_store import END_TS, MID_TS, Made, make_store, region_map_of
-from tests.backup.helpers import Quiet, backup, regions_from, request
 from tests.storage.clouds import Endpoints, url_of
 from tests.store.at_rest import EncryptedStore, encrypt_store
+from tests.support.take_backup import Quiet, backup, regions_from, request
 
 KEY = Cipher("aes256-ctr", bytes(range(32)))
 TABLE = b"t\x80\0\0\0\0\0\0"

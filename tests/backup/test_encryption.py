@@ -19,10 +19,10 @@ from bkctl.sst.format.footer import is_magic
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, files_of, request, whole
-from tests.commands.console import bkctl
-from tests.oracles import OracleLine, read_oracle, require_shared
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.soak import some
+from tests.support.take_backup import Quiet, backup, files_of, request, whole
 
 KEYS = {method: Cipher(method, bytes(range(size))) for method, size in KEY_SIZES.items()}
 KEY = KEYS["aes256-ctr"]

@@ -11,8 +11,8 @@ import pytest
 from bkctl.codec.tso import compose
 from bkctl.codec.varint import encode_uvarint
 from examples.tikv_store import TikvStore
-from tests.backup.nights import chain_shows, store_shows
-from tests.commands.console import Outcome, bkctl
+from tests.support.backup_schedule import chain_shows, store_shows
+from tests.support.console import Outcome, bkctl
 
 HOUR = 3600
 

@@ -14,7 +14,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import CLUSTER_ID, TikvStore
-from tests.backup.helpers import Quiet, backup, files_of, request
+from tests.support.take_backup import Quiet, backup, files_of, request
 
 DAY_MS = 86_400_000
 

@@ -10,13 +10,13 @@ from bkctl.backup.dispatch.resolve_locks import LivingCluster
 from bkctl.backup.incremental import service_safe_point as gc_hold
 from bkctl.backup.incremental.service_safe_point import HELD_SECONDS, GcHold
 from bkctl.errors import ClusterError, UsageError
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
 from tests.regions.fake_pd import answering, fake_pd
-from tests.standin.cluster import Cluster
-from tests.standin.placement import CLUSTER_ID
-from tests.standin.read_back import backup_of
-from tests.standin.records import Lock
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.placement import CLUSTER_ID
+from tests.support.fake_cluster.read_back import backup_of
+from tests.support.fake_cluster.records import Lock
 
 
 def held_in(cluster: Cluster) -> list[tuple[int, int]]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
-from tests.commands.console import Outcome, bkctl
+from tests.support.console import Outcome, bkctl
 
 _HOUR = 3600
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.crc64 import crc64
-from tests.backup.helpers import backup
 from tests.backup.live_writer import ROWS
-from tests.soak import rounds
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 
 pytestmark = pytest.mark.thorough
 

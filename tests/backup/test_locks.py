@@ -16,7 +16,7 @@ from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, Skipped
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, files_of, request
+from tests.support.take_backup import Quiet, backup, files_of, request
 
 
 class Time:

@@ -20,11 +20,11 @@ from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import encode_ts
 from bkctl.store.datadir.store_ident import API_V2
 from examples.tikv_store import TikvStore
-from tests.backup.fallen import Log, collected, made, region, write
-from tests.backup.helpers import backup, whole
-from tests.backup.nights import LONG, Nights, at, chain_shows
 from tests.cluster.commands import Write
-from tests.commands.console import bkctl
+from tests.support.backup_schedule import LONG, Nights, at, chain_shows
+from tests.support.console import bkctl
+from tests.support.crashed_stores import Log, collected, made, region, write
+from tests.support.take_backup import backup, whole
 
 pytestmark = pytest.mark.thorough
 

@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 
 def put(store: TikvStore, keys: range, seconds_ago: int) -> None:

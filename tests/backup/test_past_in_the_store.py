@@ -3,9 +3,9 @@
 import pytest
 
 from bkctl.repository.read.batch_reader import ChainRecords
-from tests.archive.made_backups import write_record
-from tests.backup.nights import LONG, Nights, at
-from tests.lives.inline import inline
+from tests.support.backup_schedule import LONG, Nights, at
+from tests.support.handmade_backups import write_record
+from tests.support.inline_execution import inline
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from bkctl.backup import pipeline as taking
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.regions import region as regions
-from tests.backup.fallen import Log, made, region, write
-from tests.backup.nights import at, by_timestamps, chain_shows
 from tests.cluster.commands import Region, Write
-from tests.commands.console import Outcome, bkctl, write_map
-from tests.soak import some
+from tests.support.backup_schedule import at, by_timestamps, chain_shows
+from tests.support.console import Outcome, bkctl, write_map
+from tests.support.crashed_stores import Log, made, region, write
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from tests.backup.helpers import regions_from
-from tests.backup.nights import LONG, Nights, Pairs, at
-from tests.commands.console import bkctl
-from tests.soak import some
+from tests.support.backup_schedule import LONG, Nights, Pairs, at
+from tests.support.console import bkctl
+from tests.support.soak import some
+from tests.support.take_backup import regions_from
 
 pytestmark = pytest.mark.thorough
 

@@ -22,10 +22,10 @@ from bkctl.storage.url import parse_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, whole
 from tests.merge.chains import merged, report_of, sums
-from tests.model import crc64
-from tests.soak import rounds
+from tests.support.backup_model import crc64
+from tests.support.soak import rounds
+from tests.support.take_backup import Quiet, backup, whole
 
 BEGIN = 1_700_000_000
 MAX_TS = (1 << 64) - 1

@@ -20,7 +20,7 @@ from bkctl.regions.local_state import PeerState, encode_region_local_state, regi
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeySet
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 ROUNDS = rounds(600, soak=50_000)
 KEYS = [b"%02d" % number for number in range(1, 16)]

@@ -14,10 +14,10 @@ from bkctl.backup.dispatch.resolve_locks import AskCluster, LivingCluster, resol
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from tests.backup.test_locks import Time
-from tests.standin.cluster import Cluster
-from tests.standin.orphans import HOUR
-from tests.standin.placement import CLUSTER_ID
-from tests.standin.records import Lock
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.orphans import HOUR
+from tests.support.fake_cluster.placement import CLUSTER_ID
+from tests.support.fake_cluster.records import Lock
 
 
 def _range(number: int) -> BackupRange:

@@ -9,9 +9,9 @@ import pytest
 from bkctl.backup.worker import txn_range as ranges
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.region_map import RegionMap
-from tests.backup.nights import Nights, at
-from tests.lives.inline import inline
 from tests.regions.maps import txn_region
+from tests.support.backup_schedule import Nights, at
+from tests.support.inline_execution import inline
 
 REGIONS = RegionMap.build([txn_region(1, b"", b"m"), txn_region(2, b"m", b"")])
 

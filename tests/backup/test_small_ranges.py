@@ -24,9 +24,9 @@ from bkctl.storage.url import parse_storage
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet, backup, files_of, request
-from tests.forked import started
-from tests.model import MAX_TS, History
+from tests.support.backup_model import MAX_TS, History
+from tests.support.forked import started
+from tests.support.take_backup import Quiet, backup, files_of, request
 
 pytestmark = pytest.mark.thorough
 

@@ -26,9 +26,9 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.titan.manifest import BlobFileMeta
-from tests.backup.helpers import Quiet, backup, cut_short, files_of, whole
-from tests.oracles import OracleLine, read_oracle, require_shared
-from tests.soak import rounds, some
+from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.soak import rounds, some
+from tests.support.take_backup import Quiet, backup, cut_short, files_of, whole
 
 pytestmark = pytest.mark.thorough
 

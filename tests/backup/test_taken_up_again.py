@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup, cut_short, regions_from
-from tests.backup.nights import LONG, Nights, at, chain_shows, store_shows
-from tests.commands.console import Outcome, bkctl
+from tests.support.backup_schedule import LONG, Nights, at, chain_shows, store_shows
+from tests.support.console import Outcome, bkctl
+from tests.support.take_backup import backup, cut_short, regions_from
 
 pytestmark = pytest.mark.thorough
 

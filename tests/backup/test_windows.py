@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup, files_of
 from tests.regions.test_plan import TIKV_CASES, TIKV_REGIONS
+from tests.support.take_backup import backup, files_of
 
 
 @pytest.fixture(scope="module")

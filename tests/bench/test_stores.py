@@ -26,8 +26,8 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region_map import RegionMap
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.open_store import Source, SourceOptions
-from tests.commands.console import bkctl
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.soak import some
 
 ROWS = 3000
 BY_WORD = {kind.word: kind for kind in KINDS}

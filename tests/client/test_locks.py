@@ -12,11 +12,11 @@ from bkctl.tikv import locks
 from bkctl.tikv.locks import LockResolver
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
-from tests.soak import rounds
-from tests.standin.cluster import Cluster
-from tests.standin.faults import Fault
-from tests.standin.orphans import HOUR, draw_orphans, expected
-from tests.standin.records import Lock, encode_key
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.orphans import HOUR, draw_orphans, expected
+from tests.support.fake_cluster.records import Lock, encode_key
+from tests.support.soak import rounds
 
 ROUNDS = rounds(2, soak=80)
 _TROUBLE = (Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER, Fault.MOVE_PEER, Fault.NO_LEADER)

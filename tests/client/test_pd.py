@@ -12,11 +12,11 @@ from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import make_tls
 from bkctl.tikv import schedulers
 from bkctl.tikv.pd import PdClient
-from tests.standin.certificates import make_certificates
-from tests.standin.cluster import Cluster
-from tests.standin.faults import Fault
-from tests.standin.placement import SCHEDULERS
-from tests.standin.records import encode_key
+from tests.support.fake_cluster.certificates import make_certificates
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.placement import SCHEDULERS
+from tests.support.fake_cluster.records import encode_key
 
 
 def test_the_leader_is_found_again_when_it_changes(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
-from tests.standin.cluster import Cluster
-from tests.standin.faults import Fault
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
 
 pytestmark = pytest.mark.thorough
 

@@ -11,9 +11,9 @@ from bkctl.errors import UsageError
 from bkctl.regions.safe_point import fetch_gc_safe_point
 from bkctl.security import Tls, make_tls
 from bkctl.tikv.pd import PdClient
-from tests.commands.console import bkctl
-from tests.standin.certificates import make_certificates
-from tests.standin.cluster import Certificates, Cluster
+from tests.support.console import bkctl
+from tests.support.fake_cluster.certificates import make_certificates
+from tests.support.fake_cluster.cluster import Certificates, Cluster
 
 Ask = Callable[[str, Tls | None], object]
 

@@ -12,10 +12,10 @@ from bkctl.tikv import transaction
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 from bkctl.tikv.transaction import Change, Transaction
-from tests.soak import rounds
-from tests.standin.cluster import Cluster
-from tests.standin.faults import Fault
-from tests.standin.records import Lock, encode_key
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.records import Lock, encode_key
+from tests.support.soak import rounds
 
 ROUNDS = rounds(2, soak=80)
 _TROUBLE = (

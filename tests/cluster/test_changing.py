@@ -21,8 +21,8 @@ from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_election import BEHIND, VOTERS, left_of, region_of
 from tests.cluster.writes import KEYS
-from tests.commands.console import Outcome, bkctl
 from tests.regions.fake_pd import FakePd, answering, fake_pd
+from tests.support.console import Outcome, bkctl
 
 pytestmark = pytest.mark.usefixtures("at_once")
 

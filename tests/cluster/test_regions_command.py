@@ -13,9 +13,9 @@ from tests.cluster.stores import Left, elect, write_rocksdb
 from tests.cluster.test_election import BEHIND, VOTERS, left_of, promote, region_of
 from tests.cluster.test_simulated import play
 from tests.cluster.writes import KEYS
-from tests.commands.console import Outcome, bkctl
-from tests.real.stores import unpack
-from tests.soak import some
+from tests.support.console import Outcome, bkctl
+from tests.support.real_stores import unpack
+from tests.support.soak import some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

@@ -19,12 +19,12 @@ from bkctl.codec.memcomparable import decode
 from bkctl.regions.region_map import whole_key_space
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
-from tests.backup.helpers import backup
 from tests.backup.test_coverage import held, restored
 from tests.cluster.judge import Taken, judge
 from tests.cluster.simulator import Cluster
 from tests.cluster.stores import FAMILIES, Left, elect, lose_power, write_rocksdb
-from tests.soak import rounds
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

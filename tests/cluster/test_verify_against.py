@@ -18,12 +18,12 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
-from tests.backup.helpers import Quiet, backup
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_simulated import play
-from tests.commands.console import Outcome, bkctl
-from tests.real.stores import truth, unpack
-from tests.soak import some
+from tests.support.console import Outcome, bkctl
+from tests.support.real_stores import truth, unpack
+from tests.support.soak import some
+from tests.support.take_backup import Quiet, backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

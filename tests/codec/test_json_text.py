@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.json_text import RawList, loads, read_members
 from bkctl.codec.stream import ByteStream
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 SCALARS = st.none() | st.booleans() | st.integers(0, 1 << 64) | st.text(max_size=20)
 VALUES = st.recursive(

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import END_TS, MID_TS
-from tests.backup.helpers import backup, regions_from
 from tests.conftest import SampleStore
+from tests.support.take_backup import backup, regions_from
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 from bkctl.process.events import Listener
-from tests.backup.helpers import Quiet
+from tests.support.take_backup import Quiet
 
 
 def stay(event: str) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import END_TS, MID_TS
-from tests.commands.beside import beside
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.soak import some
+from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
 

@@ -13,9 +13,9 @@ import pytest
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.ui.terminal.output import exact
 from examples.tikv_store import TikvStore
-from tests.commands.console import Outcome, bkctl
-from tests.oracles import read_oracle, require_shared
 from tests.store.test_source import largest_sst, listing
+from tests.support.console import Outcome, bkctl
+from tests.support.oracles import read_oracle, require_shared
 
 pytestmark = pytest.mark.thorough
 

@@ -17,9 +17,9 @@ from bkctl.bench.stores import END_TS, INCREMENT_TS, KINDS, make_store, region_m
 from bkctl.bench.table import BEGIN, END
 from examples.make_store import make_store as make_sample
 from tests.bench.peers import write_directory_peers, write_refscan, write_script
-from tests.commands.console import Outcome, bkctl
 from tests.conftest import SampleStore
-from tests.soak import some
+from tests.support.console import Outcome, bkctl
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

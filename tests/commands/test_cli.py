@@ -22,8 +22,8 @@ from bkctl.errors import (
     RangesFailedError,
     RegionMapError,
 )
-from tests.commands.console import bkctl, process
 from tests.conftest import SampleStore
+from tests.support.console import bkctl, process
 
 HEAVY = ("rocksdict", "numpy", "google", "rich", "bkctl.store.db.database", "bkctl.backup.pipeline")
 # What stands between a user and the first work, each a twentieth of a second and more.

@@ -13,11 +13,7 @@ import pytest
 
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.commands.console import Outcome, bkctl
-from tests.commands.hurry import hurrying
 from tests.conftest import SampleStore
-from tests.oracles import OracleLine, read_oracle, require_shared
-from tests.soak import rounds, some
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import (
@@ -28,6 +24,10 @@ from tests.storage.servers import (
     first,
     one_in,
 )
+from tests.support.console import Outcome, bkctl
+from tests.support.fast_retries import hurrying
+from tests.support.oracles import OracleLine, read_oracle, require_shared
+from tests.support.soak import rounds, some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -17,7 +17,7 @@ import pytest
 
 from bkctl.codec.cipher import METHODS
 from bkctl.commands.options.output_files import SstFiles
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 PROMPT = b"ready> "
 PATIENCE = 10

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.regions.region import Peer, Region, RegionEpoch
-from tests.commands.console import Outcome, bkctl, write_map
+from tests.support.console import Outcome, bkctl, write_map
 
 
 def region_on(store_id: int) -> Region:

@@ -10,11 +10,11 @@ import pytest
 from bkctl.codec.cipher import Cipher
 from bkctl.repository.backupmeta.names import REPOSITORY_LOCK_NAME
 from bkctl.storage.local import LocalStorage
-from tests.backup.helpers import backup
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
 from tests.repository.test_lock import elsewhere
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
+from tests.support.console import bkctl
+from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.local import LocalStorage
-from tests.commands.console import bkctl
 from tests.repository.repositories import claim, publish
 from tests.repository.test_lock import elsewhere
 from tests.repository.test_retention import ts
+from tests.support.console import bkctl
 
 
 @pytest.fixture

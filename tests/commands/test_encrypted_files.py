@@ -9,10 +9,10 @@ import pytest
 
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.commands.beside import beside
-from tests.commands.console import bkctl
-from tests.soak import some
 from tests.storage.clouds import url_of
+from tests.support.console import bkctl
+from tests.support.soak import some
+from tests.support.subprocess_runs import beside
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import END_TS, MID_TS
-from tests.backup.helpers import backup, files_of
-from tests.commands.console import bkctl, process
 from tests.conftest import SampleStore
 from tests.restore.rows import rows_of
+from tests.support.console import bkctl, process
+from tests.support.take_backup import backup, files_of
 
 pytestmark = pytest.mark.thorough
 

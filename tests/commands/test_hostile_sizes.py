@@ -14,7 +14,7 @@ import pytest
 from bkctl.codec.varint import encode_uvarint
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
-from tests.soak import some
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.process.pool import started_pool
-from tests.commands.console import Outcome, bkctl
 from tests.conftest import SampleStore
+from tests.support.console import Outcome, bkctl
 
 
 @pytest.fixture(autouse=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.commands.console import Outcome, bkctl
 from tests.conftest import SampleStore
 from tests.regions.fake_pd import answering, fake_pd
+from tests.support.console import Outcome, bkctl
 
 
 def plan(store: SampleStore, *arguments: object) -> Outcome:

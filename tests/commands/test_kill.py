@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.oracles import read_oracle, require_shared
-from tests.soak import rounds, some
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
 

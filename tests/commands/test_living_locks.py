@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.standin.certificates import make_certificates
-from tests.standin.cluster import Cluster
-from tests.standin.orphans import HOUR, draw_orphans, expected
-from tests.standin.read_back import backup_of, pairs_in
-from tests.standin.records import MAX_TS, Lock
+from tests.support.fake_cluster.certificates import make_certificates
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.orphans import HOUR, draw_orphans, expected
+from tests.support.fake_cluster.read_back import backup_of, pairs_in
+from tests.support.fake_cluster.records import MAX_TS, Lock
 
 pytestmark = pytest.mark.thorough
 

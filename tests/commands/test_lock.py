@@ -15,12 +15,12 @@ from bkctl.errors import RepositoryLockedError
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import LockLostError
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.helpers import Quiet, backup, request, whole
-from tests.commands.console import Outcome, bkctl
 from tests.conftest import SampleStore
 from tests.repository.test_lock import dead_here, elsewhere
-from tests.soak import rounds
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
+from tests.support.console import Outcome, bkctl
+from tests.support.soak import rounds
+from tests.support.take_backup import Quiet, backup, request, whole
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

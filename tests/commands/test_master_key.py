@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import END_TS, MID_TS, Made, make_store, region_map_of
-from tests.commands.console import bkctl
 from tests.store.at_rest import EncryptedStore, encrypt_store
+from tests.support.console import bkctl
 
 
 @pytest.fixture

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError, Report
 from bkctl.ui.terminal.output import exact
-from tests.commands.console import bkctl
 from tests.commands.test_kill import let_run, wait_until_gone
 from tests.merge.chains import END, WEEK, shared_chain
-from tests.oracles import read_oracle, require_shared
-from tests.soak import rounds, some
+from tests.support.console import bkctl
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import rounds, some
 
 FULL = "20230310T164636.878Z-full"
 

@@ -13,9 +13,9 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
-from tests.commands.console import bkctl
-from tests.model import Entry, History
-from tests.soak import rounds
+from tests.support.backup_model import Entry, History
+from tests.support.console import bkctl
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.local import LocalStorage
-from tests.commands.console import Outcome, bkctl
 from tests.repository.repositories import publish
+from tests.support.console import Outcome, bkctl
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.commands.runtime.job_count import default_jobs
 from bkctl.errors import RegionMapError, UsageError
 from bkctl.regions.region import Peer, Region, RegionEpoch
-from tests.commands.console import write_map
+from tests.support.console import write_map
 
 
 @pytest.mark.parametrize("text", ["0x74", "0X74", " 74", "74\n"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 
 @pytest.fixture

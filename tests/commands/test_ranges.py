@@ -10,9 +10,9 @@ import pytest
 
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.region import Peer, Region, RegionEpoch
-from tests.commands.console import bkctl, process, write_map
 from tests.conftest import SampleStore
-from tests.oracles import require_shared
+from tests.support.console import bkctl, process, write_map
+from tests.support.oracles import require_shared
 
 HERE, THERE = Peer(1, 1), Peer(2, 4)
 END_TS = 440000000001000000

@@ -7,8 +7,8 @@ import pytest
 from bkctl.codec.memcomparable import encode
 from bkctl.regions import pd
 from bkctl.regions.region import Peer, Region, RegionEpoch
-from tests.commands.console import bkctl, write_map
 from tests.conftest import SampleStore
+from tests.support.console import bkctl, write_map
 
 PEER = Peer(1, 1)
 

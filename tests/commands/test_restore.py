@@ -15,7 +15,7 @@ import pytest
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.ui.progress.transfer import TransferLine
 from examples.make_store import END_TS, MID_TS
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 
 @pytest.fixture

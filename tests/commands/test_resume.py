@@ -15,8 +15,8 @@ import pytest
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.commands.test_kill import END_TS, let_run, wait_until_gone
-from tests.oracles import read_oracle, require_shared
-from tests.soak import rounds, some
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
 

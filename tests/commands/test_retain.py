@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from examples.make_store import END_TS, MID_TS
-from tests.backup.helpers import whole
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
 from tests.merge.chains import take_chain
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
+from tests.support.console import bkctl
+from tests.support.take_backup import whole
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

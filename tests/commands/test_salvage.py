@@ -9,8 +9,8 @@ import pytest
 
 from tests.backup.layered import LayeredStore
 from tests.backup.test_salvage import sst_files
-from tests.commands.console import bkctl
 from tests.restore.rows import rows_of
+from tests.support.console import bkctl
 
 pytestmark = pytest.mark.thorough
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import END_TS
-from tests.backup.helpers import backup
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
 from tests.restore.rows import rows_of
+from tests.support.console import bkctl
+from tests.support.take_backup import backup
 
 pytestmark = pytest.mark.thorough
 

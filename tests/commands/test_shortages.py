@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -11,10 +11,10 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.storage.local import LocalStorage
 from examples.make_store import MID_TS
-from tests.commands.console import bkctl
 from tests.conftest import SampleStore
-from tests.oracles import require_shared
 from tests.repository.test_catalog import report
+from tests.support.console import bkctl
+from tests.support.oracles import require_shared
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ import pytest
 
 from bkctl.restore.directory.manifest import RECORD_NAME
 from examples.make_store import MID_TS
-from tests.commands.console import bkctl
 from tests.commands.test_kill import wait_until_gone
 from tests.conftest import SampleStore
-from tests.soak import IS_SOAK, some
+from tests.support.console import bkctl
+from tests.support.soak import IS_SOAK, some
 
 pytestmark = pytest.mark.thorough
 

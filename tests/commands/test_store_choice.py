@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.local import LocalStorage
-from tests.commands.console import bkctl
 from tests.repository.repositories import publish
 from tests.repository.test_retention import ts
+from tests.support.console import bkctl
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.commands.console import bkctl
 from tests.examples.stores import history_of
+from tests.support.console import bkctl
 from tests.tidb.made import MadeTidb, Moment, index, number, partitioned, row_key
 from tests.tidb.stores import START_TS, check_archive
 

@@ -12,8 +12,8 @@ import pytest
 
 from bkctl.ui.metrics.metrics_file import read_samples
 from examples.make_store import END_TS, MID_TS, make_store
-from tests.backup.helpers import backup
-from tests.commands.console import Outcome, bkctl, process
+from tests.support.console import Outcome, bkctl, process
+from tests.support.take_backup import backup
 
 COMMANDS = {
     "verify": ("--all",),

@@ -3,7 +3,7 @@ import time
 import pytest
 
 from bkctl.codec.tso import compose, physical_ms
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 TS = 440000000000500000
 LINE = "440000000000500000  2023-03-10T16:46:36.876Z  1678466796876 ms  logical 237856\n"

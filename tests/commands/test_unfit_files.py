@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import SampleStore
-from tests.soak import some
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

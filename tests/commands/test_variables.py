@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 
 def test_a_path_with_a_blank_is_one_path(sample_store, tmp_path):

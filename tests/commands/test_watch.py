@@ -20,8 +20,8 @@ from bkctl.repository.locking.lock import repository_lock
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.ui.metrics.metrics_file import Samples, read_samples
 from examples.tikv_store import TikvStore
-from tests.commands.console import NO_HOME, Outcome, bkctl, process, write_map
-from tests.soak import some
+from tests.support.console import NO_HOME, Outcome, bkctl, process, write_map
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

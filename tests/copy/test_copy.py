@@ -24,7 +24,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, parse_storage
 from tests.repository.repositories import claim
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 NAMES = ("full", "incr", "next")
 

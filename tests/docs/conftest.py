@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.lives.inline import at_once
+from tests.support.inline_execution import at_once
 
 __all__ = ["at_once"]

@@ -29,12 +29,12 @@ from examples.tikv_store import TikvStore
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.test_election import VOTERS, left_of, region_of
 from tests.cluster.writes import KEYS, a_write
-from tests.commands.console import bkctl
 from tests.docs.blocks import plain_commands
-from tests.oracles import ROOT
-from tests.standin.cluster import Cluster
-from tests.standin.sql import SqlServer
 from tests.storage.servers import gcs_server
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.sql import SqlServer
+from tests.support.oracles import ROOT
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import MadeTidb, number, row_key, table_info
 from tests.tidb.stores import opened

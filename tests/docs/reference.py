@@ -13,7 +13,7 @@ from msgspec import Struct
 from typer.testing import CliRunner
 
 from bkctl.cli import COMMANDS, app
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 
 PAGE = ROOT / "docs" / "reference.md"
 _WIDE = 1 << 20

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.cli import COMMANDS
-from tests.commands.console import bkctl
 from tests.docs.blocks import PAGES, blocks_of, command_lines, mentions
 from tests.docs.host import Host
-from tests.oracles import ROOT
+from tests.support.console import bkctl
+from tests.support.oracles import ROOT
 
 TOLD = [
     *PAGES,

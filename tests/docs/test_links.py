@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import PAGES
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.thorough
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rocksdict import AccessType, Options, Rdict
 
-from tests.model import MAX_TS, History
+from tests.support.backup_model import MAX_TS, History
 
 Records = dict[bytes, bytes]
 

@@ -15,7 +15,7 @@ from examples.rescue.pack import EXTRAS
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back
 from tests.examples.test_nightly import load_yaml
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 
 IMAGE = ROOT / "examples" / "image"
 LINES = re.sub(r"\\\n\s*", "", (IMAGE / "Dockerfile").read_text()).splitlines()

@@ -14,8 +14,8 @@ from bkctl.regions import pd
 from examples.make_store import END_TS, MID_TS, Counts, main, make_store, populate
 from tests.conftest import SAMPLE_ROWS, SAMPLE_SEED, SampleStore
 from tests.examples.stores import history_of, read_family
-from tests.model import History
-from tests.oracles import bench_tool
+from tests.support.backup_model import History
+from tests.support.oracles import bench_tool
 
 ROOT = Path(__file__).resolve().parents[2]
 

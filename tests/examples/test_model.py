@@ -9,10 +9,10 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from tests.examples.stores import history_of
-from tests.histories import histories, windows
-from tests.model import MAX_TS, BlockingLock, History, Version, crc64, parse_version
-from tests.oracles import read_oracle, require_shared
-from tests.soak import rounds, some
+from tests.support.backup_model import MAX_TS, BlockingLock, History, Version, crc64, parse_version
+from tests.support.histories import histories, windows
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import rounds, some
 
 
 def committed(*versions: tuple[int, int, bytes | None]) -> History:

@@ -17,12 +17,12 @@ from bkctl.commands.framework.config_file import load_config
 from bkctl.regions import pd
 from bkctl.ui.metrics.backup_metrics import FAMILIES
 from bkctl.ui.metrics.task_metrics import TASK_FAMILIES
-from tests.commands.console import NO_HOME
 from tests.conftest import SampleStore
-from tests.oracles import ROOT
-from tests.standin.cluster import Cluster
-from tests.standin.orphans import HOUR
-from tests.standin.records import Lock
+from tests.support.console import NO_HOME
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.orphans import HOUR
+from tests.support.fake_cluster.records import Lock
+from tests.support.oracles import ROOT
 
 NIGHTLY = ROOT / "examples" / "nightly"
 SCRIPT = NIGHTLY / "bkctl-nightly.sh"

@@ -15,7 +15,7 @@ from packaging.tags import sys_tags
 from examples.rescue.pack import MINORS, platform
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 
 
 def test_platforms_say_what_this_interpreter_says_of_itself() -> None:

@@ -22,9 +22,9 @@ from bkctl.regions.local_state import load_regions
 from bkctl.store.datadir.store_ident import StoreIdent, parse_store_ident
 from examples.tikv_store import CLUSTER_ID, FAMILIES, TikvStore
 from tests.examples.stores import Records, history_of, raw_key_of, read_family, split_key
-from tests.histories import histories
-from tests.model import HeldLock, History
-from tests.soak import rounds
+from tests.support.backup_model import HeldLock, History
+from tests.support.histories import histories
+from tests.support.soak import rounds
 
 LOCK_KEY = b"zk" + bytes(7) + b"\xf8"
 

@@ -22,8 +22,8 @@ from typing import Any
 import pytest
 
 from bkctl.process.helper import Activity
-from tests.commands.console import NO_HOME
 from tests.storage.servers import free_port
+from tests.support.console import NO_HOME
 
 # A connection that is cut is noticed sooner than by Dask's own settings.
 DASK = {

@@ -31,8 +31,6 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import Quiet
-from tests.commands.console import Outcome, bkctl
 from tests.executor.machines import (
     DaskCluster,
     Worker,
@@ -43,8 +41,10 @@ from tests.executor.machines import (
     is_gone,
 )
 from tests.executor.stores import STORE_IDS, figures, window_options, write_cluster_file
-from tests.real.stores import require_real, truth, unpack
-from tests.soak import some
+from tests.support.console import Outcome, bkctl
+from tests.support.real_stores import require_real, truth, unpack
+from tests.support.soak import some
+from tests.support.take_backup import Quiet
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from tests.backup.helpers import backup
 from tests.export.exported import RealTidb
 from tests.export.shop import Shop, make_shop
-from tests.real.stores import require_real, unpack
+from tests.support.real_stores import require_real, unpack
+from tests.support.take_backup import backup
 
 
 @pytest.fixture(scope="session")

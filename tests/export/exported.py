@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import pyarrow.parquet as pq
 import zstandard
 
-from tests.commands.console import Outcome, bkctl
+from tests.support.console import Outcome, bkctl
 from tests.tidb.made import Moment, number, row_key
 
 Row = tuple[bytes | None, ...]

@@ -14,7 +14,7 @@ import pytest
 
 from tests.export.mariadb import Server
 from tests.export.tidb_server import require_program
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 
 SCRIPT, BY_HAND, LIGHTNING = "With the mysql client", "One table by hand", "With TiDB Lightning"
 CLIENT = "mysql --host 10.0.0.2 --port 4000 --user root"

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.url import open_storage, parse_storage
-from tests.commands.console import bkctl
 from tests.export.exported import QUIET, export, tables_in
 from tests.export.shop import Shop
-from tests.soak import some
 from tests.storage.clouds import Endpoints, url_of
+from tests.support.console import bkctl
+from tests.support.soak import some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

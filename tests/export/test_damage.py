@@ -11,7 +11,7 @@ from examples.tikv_store import TikvStore
 from tests.backup.test_salvage import sst_files
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
-from tests.soak import some
+from tests.support.soak import some
 from tests.tidb.made import MadeTidb, number, partitioned, row_key
 from tests.tidb.stores import START_TS
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
 from tests.export.exported import export, tables_at, tables_in
-from tests.soak import rounds
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 from tests.tidb.made import MadeTidb, number, row_key
 from tests.tidb.stores import START_TS
 from tests.tidb.test_rounds import Life

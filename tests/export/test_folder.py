@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.console import Outcome, bkctl
 from tests.export.exported import QUIET, export, tables_in
 from tests.export.shop import Shop
-from tests.soak import some
+from tests.support.console import Outcome, bkctl
+from tests.support.soak import some
 
 FEW = ("--filter", "shop.came")
 

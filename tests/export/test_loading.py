@@ -20,7 +20,7 @@ from tests.export.mariadb import Server, running
 from tests.export.recipes import BY_HAND, CLIENT, LIGHTNING, SCRIPT, recipe, run
 from tests.export.shop import Shop
 from tests.export.tidb_server import running_tidb
-from tests.real.stores import require_real, unpack
+from tests.support.real_stores import require_real, unpack
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("sql-servers")]
 

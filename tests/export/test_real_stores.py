@@ -11,9 +11,9 @@ import pytest
 
 from bkctl.codec.crc64 import crc64
 from tests.export.exported import export
-from tests.real.stores import acked_writes, raw_pairs, require_real, truth, unpack
-from tests.soak import some
 from tests.storage.clouds import Endpoints, url_of
+from tests.support.real_stores import acked_writes, raw_pairs, require_real, truth, unpack
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -15,12 +15,12 @@ import pytest
 
 from bkctl.commands.restore import export as command
 from bkctl.repository.locking.owner import this_process
-from tests.backup.helpers import backup
-from tests.commands.console import bkctl
 from tests.export.exported import QUIET, export, tables_in
 from tests.export.killed import export_until
 from tests.export.shop import Shop
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.soak import some
+from tests.support.take_backup import backup
 
 pytestmark = pytest.mark.thorough
 

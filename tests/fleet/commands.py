@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tests.commands.console import Outcome, bkctl
+from tests.support.console import Outcome, bkctl
 
 
 class Fleet:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.fleet.commands import Fleet
-from tests.real.stores import unpack
+from tests.support.real_stores import unpack
 
 END_TS = 470684903272611843
 ACKED = {

@@ -19,14 +19,14 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import AskCluster
 from bkctl.backup.parts import part
 from bkctl.backup.plan import tidb_safe_point as stored_safe_point
-from tests.commands.beside import beside
-from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet, content
 from tests.fleet.conftest import ACKED, END_TS
 from tests.fleet.test_real import ACKED as FIGURES
 from tests.fleet.test_real import figures, options_of, window_of
 from tests.fleet.test_refusals import rewrite, state_of
-from tests.real.stores import truth
+from tests.support.console import bkctl
+from tests.support.real_stores import truth
+from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
 

@@ -14,7 +14,7 @@ import pytest
 from tests.fleet.commands import Fleet
 from tests.fleet.test_real import ACKED as FIGURES
 from tests.fleet.test_real import figures
-from tests.soak import rounds, some
+from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
 

@@ -22,7 +22,7 @@ from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge
 from tests.cluster.stores import Led, Left, elect
 from tests.cluster.test_simulated import play
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

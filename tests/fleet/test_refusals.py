@@ -14,13 +14,13 @@ from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.state import PartState
 from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
-from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet
 from tests.fleet.conftest import ACKED, END_TS
 from tests.fleet.test_real import ACKED as FIGURES
 from tests.fleet.test_real import figures
-from tests.real.stores import unpack
 from tests.real.test_power_loss import cut
+from tests.support.console import bkctl
+from tests.support.real_stores import unpack
 
 # The store that tikv1 is, and that the acknowledged writes are read from.
 CHOSEN, FIRST = 2, 0

@@ -13,17 +13,17 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.parts.register import is_over
-from tests.commands.beside import beside
 from tests.fleet.commands import Fleet
 from tests.fleet.conftest import ACKED, END_TS
 from tests.fleet.test_flow import begun, in_use
 from tests.fleet.test_real import ACKED as FIGURES
 from tests.fleet.test_real import figures
 from tests.fleet.test_refusals import CHOSEN, state_of
-from tests.oracles import ROOT
-from tests.soak import some
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
+from tests.support.oracles import ROOT
+from tests.support.soak import some
+from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
 

@@ -10,8 +10,8 @@ from collections import Counter
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-from tests.lives.inline import inline
 from tests.lives.steps import KINDS, draw, live, shrink
+from tests.support.inline_execution import inline
 
 NIGHTS = 12
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.lives import inline
 from tests.lives.answers import check_backup
 from tests.lives.clock import MINUTE
 from tests.lives.site import Published, Site, Unfinished, WrongError
 from tests.lives.truth import Answers, either
+from tests.support import inline_execution as inline
 
 _RESUMABLE = (3, 4, 128 + signal.SIGTERM)
 _MINORITY = 7

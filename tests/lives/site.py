@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.commands.console import Outcome, bkctl
 from tests.lives.clock import Clock
 from tests.lives.truth import Answers
+from tests.support.console import Outcome, bkctl
 
 CRYPTER = ("--crypter.method", "aes256-ctr", "--crypter.key")
 

@@ -19,8 +19,8 @@ import rocksdict
 from bkctl.codec.memcomparable import encode
 from examples.tikv_store import SHORT_VALUE_MAX, TikvStore
 from tests.lives.clock import Clock
-from tests.lives.inline import IN_USE
 from tests.lives.truth import Version
+from tests.support.inline_execution import IN_USE
 
 _MAX_TS = (1 << 64) - 1
 _DATA = ("default", "lock", "write")

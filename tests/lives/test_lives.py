@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lives.inline import inline
 from tests.lives.steps import KINDS, draw, live
-from tests.soak import rounds
+from tests.support.inline_execution import inline
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

@@ -11,8 +11,8 @@ from bkctl.maintain.merge.merge import MergeRequest, MergeResult, merge
 from bkctl.repository.backup_dir.report import Report
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.url import parse_storage
-from tests.backup.helpers import Quiet, backup, files_of
-from tests.oracles import require_shared
+from tests.support.oracles import require_shared
+from tests.support.take_backup import Quiet, backup, files_of
 
 FIRST, END = 440000000000000000, 440000000001000000
 WEEK = [0, *(FIRST + day * (END - FIRST) // 7 for day in range(1, 7)), END]

@@ -11,13 +11,13 @@ import pytest
 from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.helpers import whole
 from tests.backup.test_cloud import FAULTS, assert_exact_and_stored, oracle
 from tests.merge.chains import WEEK, merged, report_of, shared_chain, sums
-from tests.soak import some
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import FaultProxy, one_in
+from tests.support.soak import some
+from tests.support.take_backup import whole
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -22,8 +22,6 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from examples.tikv_store import TikvStore
-from tests.archive.made_backups import check_all, existing
-from tests.backup.helpers import Quiet, backup, files_of
 from tests.merge.chains import (
     END,
     WEEK,
@@ -32,11 +30,13 @@ from tests.merge.chains import (
     shared_chain,
     sums,
 )
-from tests.oracles import read_oracle, require_shared
 from tests.regions.maps import ON_STORE_4, txn_region
 from tests.restore.test_restore import fingerprint
-from tests.soak import some
 from tests.sst.mutations import without_properties
+from tests.support.handmade_backups import check_all, existing
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import some
+from tests.support.take_backup import Quiet, backup, files_of
 
 
 @pytest.fixture(scope="module")

@@ -15,8 +15,6 @@ from bkctl.repository.catalog.listing import read_catalog
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.archive.made_backups import check_all
-from tests.backup.helpers import backup, files_of
 from tests.merge.chains import (
     END,
     WEEK,
@@ -26,11 +24,13 @@ from tests.merge.chains import (
     sums,
     take_chain,
 )
-from tests.model import History
-from tests.oracles import read_oracle, require_shared
 from tests.regions.maps import txn_region
 from tests.restore.test_restore import assert_as_of, fingerprint, restored
-from tests.soak import rounds, some
+from tests.support.backup_model import History
+from tests.support.handmade_backups import check_all
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import rounds, some
+from tests.support.take_backup import backup, files_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("merged-weeks")]
 

@@ -19,7 +19,7 @@ from bkctl.mvcc.format.version_batch import (
     with_timestamps,
 )
 from bkctl.mvcc.format.write import WriteRecord, parse_write
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 timestamps = st.one_of(
     st.sampled_from([0, 1, 127, 128, 1 << 56, 1 << 63, MAX_TS]),

@@ -15,8 +15,8 @@ from bkctl.errors import CorruptionError, NoBaseError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords, Form
-from tests.archive.made_backups import write_record
-from tests.soak import rounds
+from tests.support.handmade_backups import write_record
+from tests.support.soak import rounds
 
 Versions = dict[int, bool]
 """Whether there is a put at a timestamp, or a delete."""

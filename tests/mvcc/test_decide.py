@@ -19,9 +19,9 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from examples.tikv_store import TikvStore
-from tests.histories import histories
-from tests.model import MAX_TS, SHORT_VALUE_MAX, HeldLock, History, Version
-from tests.soak import rounds
+from tests.support.backup_model import MAX_TS, SHORT_VALUE_MAX, HeldLock, History, Version
+from tests.support.histories import histories
+from tests.support.soak import rounds
 
 Scanned = tuple[list[tuple[bytes, int]], int, list[DecidedLock]]
 UNDECIDED = -1

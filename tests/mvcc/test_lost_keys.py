@@ -9,7 +9,7 @@ import pytest
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.check.lost_keys import raw_keys_between
 from bkctl.mvcc.format.keys import versioned_key
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

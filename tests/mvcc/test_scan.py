@@ -25,9 +25,9 @@ from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 from examples.tikv_store import TikvStore
-from tests.histories import histories
-from tests.model import MAX_TS, History
-from tests.soak import rounds
+from tests.support.backup_model import MAX_TS, History
+from tests.support.histories import histories
+from tests.support.soak import rounds
 
 
 def scan(

@@ -18,7 +18,7 @@ from bkctl.store.open_store import SourceOptions
 from tests.raft.apply_cluster import Cluster
 from tests.raft.apply_local import STATES, Local, open_kv
 from tests.raft.apply_model import FAMILIES, OWN, Region, Store
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

@@ -20,10 +20,10 @@ from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
 from bkctl.store.snapshot.snapshot import PinnedView
-from tests.commands.console import bkctl
-from tests.real.stores import truth, unpack
 from tests.store.at_rest import EncryptedStore, encrypt_store
 from tests.store.encrypted import fill, plain_bytes_in, records_of
+from tests.support.console import bkctl
+from tests.support.real_stores import truth, unpack
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.commands.console import bkctl
-from tests.oracles import ROOT
 from tests.raft.live_store import FIRST
-from tests.soak import rounds
+from tests.support.console import bkctl
+from tests.support.oracles import ROOT
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

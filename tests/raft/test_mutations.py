@@ -13,7 +13,7 @@ from bkctl.errors import BkctlError
 from tests.raft.plain import files
 from tests.raft.simulator import Simulator
 from tests.raft.writer import Batch, FileWriter, varint
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

@@ -21,8 +21,8 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 from tests.raft.plain import read_log
 from tests.raft.writer import Batch, FileWriter
 from tests.real.conftest import Unpacked
-from tests.real.stores import unpack
-from tests.soak import some
+from tests.support.real_stores import unpack
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -14,7 +14,7 @@ from bkctl.cluster.raft_log.region_index import RegionTable, place_of
 from bkctl.codec.proto import raft_serverpb_pb2
 from tests.raft.plain import Region, State, files, read_log
 from tests.raft.simulator import KEYS, Simulator
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

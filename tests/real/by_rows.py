@@ -1,4 +1,4 @@
-"""Has bkctl read nothing as columns, and do all in this process (`tests.lives.inline`).
+"""Has bkctl read nothing as columns, and do all in this process (`tests.support.inline_execution`).
 
 So `default` is read record by record where the store has values in blob files, all else by
 RocksDB's iterator.
@@ -15,7 +15,7 @@ import pytest
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.scan.decoded_blocks import UnreadableError
-from tests.lives.inline import inline
+from tests.support.inline_execution import inline
 
 
 class NotAsColumns:

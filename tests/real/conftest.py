@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.lives.inline import at_once
-from tests.real.stores import unpack
+from tests.support.inline_execution import at_once
+from tests.support.real_stores import unpack
 
 __all__ = ["at_once"]
 

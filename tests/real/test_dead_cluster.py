@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.commands.console import bkctl
 from tests.docs.blocks import blocks_of
 from tests.docs.host import Host
-from tests.oracles import ROOT
-from tests.real.stores import acked_writes
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.oracles import ROOT
+from tests.support.real_stores import acked_writes
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -26,15 +26,15 @@ from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
-from tests.backup.helpers import Quiet, request
-from tests.commands.console import Outcome, bkctl
-from tests.forked import started
 from tests.real.by_rows import reading_rows
 from tests.real.conftest import Unpacked
-from tests.real.stores import acked_writes, require_real, truth, unpack
-from tests.soak import rounds, some
 from tests.store.at_rest import EncryptedStore, crypt, header
 from tests.store.encrypted import records_of
+from tests.support.console import Outcome, bkctl
+from tests.support.forked import started
+from tests.support.real_stores import acked_writes, require_real, truth, unpack
+from tests.support.soak import rounds, some
+from tests.support.take_backup import Quiet, request
 
 pytestmark = pytest.mark.thorough
 

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.console import bkctl
 from tests.merge.chains import END, shared_chain
-from tests.oracles import read_oracle, require_shared
 from tests.real.conftest import Unpacked
-from tests.real.stores import raw_pairs, truth
 from tests.restore.into_cluster import Archive, restore
-from tests.soak import some
-from tests.standin.cluster import Cluster
-from tests.standin.reading import checksum
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.reading import checksum
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.real_stores import raw_pairs, truth
+from tests.support.soak import some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

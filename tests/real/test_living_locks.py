@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.real.stores import truth, unpack
-from tests.standin.cluster import Cluster
-from tests.standin.read_back import backup_of, pairs_in
-from tests.standin.records import versioned
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.read_back import backup_of, pairs_in
+from tests.support.fake_cluster.records import versioned
+from tests.support.real_stores import truth, unpack
 
 pytestmark = pytest.mark.thorough
 

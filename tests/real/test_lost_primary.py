@@ -11,9 +11,9 @@ from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import split_versioned
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.format.manifest import read_manifest
-from tests.commands.console import bkctl
-from tests.real.stores import unpack
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.real_stores import unpack
+from tests.support.soak import some
 from tests.tidb.stores import pairs_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.console import bkctl
 from tests.fleet.test_real import figures
 from tests.real.conftest import Unpacked
+from tests.support.console import bkctl
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

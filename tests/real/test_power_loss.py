@@ -17,10 +17,10 @@ from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.errors import BkctlError
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
-from tests.commands.console import bkctl
 from tests.raft.plain import read_log
-from tests.real.stores import acked_writes, truth, unpack
-from tests.soak import rounds, some
+from tests.support.console import bkctl
+from tests.support.real_stores import acked_writes, truth, unpack
+from tests.support.soak import rounds, some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

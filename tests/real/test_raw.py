@@ -9,10 +9,10 @@ import pytest
 
 from bkctl.codec.tso import parse_timestamp
 from tests.backup.test_raw_v2 import held
-from tests.commands.console import bkctl
 from tests.real.conftest import Unpacked
-from tests.real.stores import raw_pairs, truth
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.real_stores import raw_pairs, truth
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -8,9 +8,9 @@ import pytest
 
 from bkctl.repository.read.chain_reader import KeyState, open_chain
 from bkctl.storage.url import open_storage, parse_storage
-from tests.commands.console import bkctl
 from tests.real.conftest import Unpacked
-from tests.real.stores import acked_writes, raw_pairs, truth
+from tests.support.console import bkctl
+from tests.support.real_stores import acked_writes, raw_pairs, truth
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import zstandard
 
-from tests.commands.console import bkctl
 from tests.real.conftest import Unpacked
-from tests.real.stores import require_real
+from tests.support.console import bkctl
+from tests.support.real_stores import require_real
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

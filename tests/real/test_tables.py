@@ -20,10 +20,10 @@ from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_info import PRIMARY, Column, Table, read_model
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tidb.values.encode_default import stored_default
-from tests.commands.console import bkctl
-from tests.lives.inline import inline
 from tests.real.conftest import Unpacked
-from tests.real.stores import require_real
+from tests.support.console import bkctl
+from tests.support.inline_execution import inline
+from tests.support.real_stores import require_real
 
 pytestmark = pytest.mark.thorough
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.commands.console import bkctl
 from tests.real.by_rows import reading_rows
 from tests.real.conftest import Unpacked
-from tests.real.stores import truth
-from tests.soak import some
+from tests.support.console import bkctl
+from tests.support.real_stores import truth
+from tests.support.soak import some
 
 pytestmark = pytest.mark.thorough
 

@@ -13,7 +13,7 @@ from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from tests.regions.maps import REGION_LISTS
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 STORES = Path(__file__).parents[3] / "shared" / "stores"
 

@@ -20,7 +20,7 @@ from tests.regions.fake_pd import (
     silent,
     stalling,
 )
-from tests.soak import some
+from tests.support.soak import some
 
 SOUND = answering(b'{"gc_safe_point": 440000000000000000}')
 SECONDS = 2.0

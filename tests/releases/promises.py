@@ -19,9 +19,9 @@ from typing import Any
 import typer
 
 from bkctl import cli
-from tests.commands.console import bkctl
 from tests.releases.make import FOLDER
 from tests.releases.stored import Stored
+from tests.support.console import bkctl
 
 Promises = dict[str, Any]
 

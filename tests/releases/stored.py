@@ -9,8 +9,8 @@ from typing import Any
 
 import zstandard
 
-from tests.commands.console import Outcome, bkctl
 from tests.releases.make import FOLDER
+from tests.support.console import Outcome, bkctl
 
 Pairs = dict[str, str]
 RELEASES = sorted(path.name.removesuffix(".tar.zst") for path in FOLDER.glob("*.tar.zst"))

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.tidb.tablecodec import table_prefix
-from tests.commands.console import bkctl
 from tests.releases.make import CIPHER, ENDS
 from tests.releases.stored import RELEASES, Stored, scanned
 from tests.restore.rows import rows_of
+from tests.support.console import bkctl
 from tests.tidb.made import number, row_key
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]

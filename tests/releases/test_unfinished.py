@@ -21,11 +21,11 @@ from bkctl.regions.region_map import whole_key_space
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.helpers import files_of
 from tests.cluster.test_choice import replica_status
-from tests.commands.console import bkctl
 from tests.releases.make import CIPHER
 from tests.releases.stored import RELEASES, Stored, scanned
+from tests.support.console import bkctl
+from tests.support.take_backup import files_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.archive.br_table_backups import br_backup, copy_real
-from tests.commands.console import bkctl
-from tests.oracles import require_shared
+from tests.support.br.table_backups import br_backup, copy_real
+from tests.support.console import bkctl
+from tests.support.oracles import require_shared
 
 SHOP = {"shop.orders": 10}
 OF_BR = (

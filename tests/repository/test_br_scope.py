@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.tidb.tablecodec import TablePart
-from tests.archive.br_table_backups import (
+from tests.support.br.table_backups import (
     ADD_INDEX,
     ADD_PARTITION,
     CREATE_TABLE,
@@ -19,7 +19,7 @@ from tests.archive.br_table_backups import (
     ddl_job,
     row_key,
 )
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 
 SHOP, CRM = {"shop.orders": 10, "shop.items": 11}, {"crm.people": 20}
 CLUSTER = {**SHOP, **CRM, "__TiDB_BR_Temporary_mysql.user": 4}

@@ -25,7 +25,7 @@ from bkctl.repository.catalog.summary import BackupState, Claim, parse_claim
 from bkctl.repository.read.details import inspect_backup
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
-from tests.oracles import require_shared
+from tests.support.oracles import require_shared
 
 HASH = "ab" * 32
 

@@ -16,9 +16,9 @@ from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.helpers import regions_from
-from tests.backup.nights import LONG, Nights
-from tests.soak import some
+from tests.support.backup_schedule import LONG, Nights
+from tests.support.soak import some
+from tests.support.take_backup import regions_from
 
 pytestmark = pytest.mark.thorough
 

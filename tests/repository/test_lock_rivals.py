@@ -29,8 +29,8 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from tests.repository.interleavings import Explorer
 from tests.repository.test_lock import dead_here, elsewhere
-from tests.soak import some
 from tests.storage.servers import Clock
+from tests.support.soak import some
 
 WHOLE, ONE, TWO = WHOLE_REPOSITORY, of_store(7, 1), of_store(7, 2)
 LIVES = (Life.ALIVE, Life.GONE)

@@ -7,8 +7,8 @@ from bkctl.repository.retention.delete import plan_deletion
 from bkctl.repository.retention.policy import RetentionPolicy
 from bkctl.repository.retention.prune import plan_prune
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.nights import Nights
-from tests.lives.inline import inline
+from tests.support.backup_schedule import Nights
+from tests.support.inline_execution import inline
 
 NOW = 2e9
 

@@ -23,8 +23,8 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import CONTENT, claim, publish, save
 from tests.repository.test_retention import ts
-from tests.soak import rounds
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.xdist_group("object-stores")
 

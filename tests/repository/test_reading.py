@@ -18,14 +18,14 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
 from tests.backup import test_coverage as clusters
-from tests.backup.helpers import backup, files_of
 from tests.backup.test_encryption import KEY, OTHER
 from tests.backup.test_raw_v2 import RawHistory, take
 from tests.conftest import SampleStore
 from tests.merge.chains import END, WEEK, shared_chain
-from tests.oracles import require_shared
 from tests.restore.rows import rows_of
-from tests.soak import rounds, some
+from tests.support.oracles import require_shared
+from tests.support.soak import rounds, some
+from tests.support.take_backup import backup, files_of
 
 pytestmark = pytest.mark.thorough
 

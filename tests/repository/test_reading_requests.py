@@ -9,13 +9,13 @@ import pytest
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
-from tests.backup.helpers import backup
 from tests.conftest import SampleStore
 from tests.examples.stores import history_of
-from tests.model import SHORT_VALUE_MAX
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import FaultProxy
+from tests.support.backup_model import SHORT_VALUE_MAX
+from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

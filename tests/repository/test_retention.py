@@ -14,7 +14,7 @@ from bkctl.repository.backup_dir.report import KeyRange, StoreSequence
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, judge
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 START = datetime(2026, 1, 1, tzinfo=timezone.utc)
 HOUR = 3600

@@ -12,7 +12,7 @@ from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.row_decoder import Entry, RowReader
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
+from tests.support.take_backup import backup
 from tests.tidb.made import MadeTidb, column, number, row_key, row_v2
 from tests.tidb.stores import START_TS
 

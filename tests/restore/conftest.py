@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lives.inline import at_once, inline
 from tests.restore.into_cluster import Archive, make_archive
+from tests.support.inline_execution import at_once, inline
 
 __all__ = ["at_once"]
 

@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from examples.make_store import END_TS, MID_TS, make_store, region_map_of
-from tests.commands.console import Outcome, bkctl
 from tests.merge.chains import take_chain
-from tests.standin.cluster import Cluster
-from tests.standin.data import StoreData
-from tests.standin.faults import Fault
-from tests.standin.reading import Read, visible
+from tests.support.console import Outcome, bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.data import StoreData
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.reading import Read, visible
 
 ROWS = 200
 _CHANGES = (

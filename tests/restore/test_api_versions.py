@@ -13,10 +13,10 @@ from bkctl.tikv.raw_writes import RawChange, write_raw
 from bkctl.tikv.tikv import StoreClient
 from examples.make_store import END_TS
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup, whole
-from tests.lives.inline import inline
 from tests.restore.into_cluster import Archive, restore
-from tests.standin.cluster import Cluster
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup, whole
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

@@ -19,13 +19,13 @@ from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
 from bkctl.tikv.transaction import Transaction
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup, whole
-from tests.commands.console import Outcome, bkctl
-from tests.lives.inline import inline
-from tests.soak import rounds
-from tests.standin.cluster import Cluster
-from tests.standin.faults import Fault
-from tests.standin.records import Lock, encode_key
+from tests.support.console import Outcome, bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.records import Lock, encode_key
+from tests.support.inline_execution import inline
+from tests.support.soak import rounds
+from tests.support.take_backup import backup, whole
 from tests.tidb.stores import START_TS
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]

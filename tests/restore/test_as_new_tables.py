@@ -12,13 +12,13 @@ import pytest
 
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.transaction import Transaction
-from tests.archive.br_archives import BrArchive, schema
-from tests.archive.made_backups import put
-from tests.backup.helpers import backup
-from tests.commands.console import bkctl
-from tests.lives.inline import inline
 from tests.restore.test_as_new import put_back, write
-from tests.standin.cluster import Cluster
+from tests.support.br.archives import BrArchive, schema
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.handmade_backups import put
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.made import Json, column, index, meta_key, partitioned, row_key, table_info
 from tests.tidb.stores import keys_of, opened
 

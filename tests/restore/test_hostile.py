@@ -15,11 +15,11 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.sst.check.validation import check_sound
 from bkctl.storage.url import parse_storage
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
-from tests.commands.console import process
-from tests.oracles import ROOT
 from tests.restore.fuzz import make_backup
-from tests.soak import rounds
 from tests.sst.mutations import sound_files, without_properties
+from tests.support.console import process
+from tests.support.oracles import ROOT
+from tests.support.soak import rounds
 
 HOSTILE = without_properties()
 ROUNDS = rounds(40, 2000)

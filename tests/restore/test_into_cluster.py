@@ -14,14 +14,14 @@ from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import parse_storage
 from examples.make_store import END_TS, MID_TS
-from tests.backup.helpers import backup
 from tests.restore.into_cluster import Archive, restore, run_round
-from tests.soak import rounds
-from tests.standin.certificates import make_certificates
-from tests.standin.cluster import Cluster
-from tests.standin.data import Change
-from tests.standin.faults import Fault
-from tests.standin.records import Write, versioned
+from tests.support.fake_cluster.certificates import make_certificates
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.data import Change
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.records import Write, versioned
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 

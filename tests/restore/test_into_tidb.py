@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.backup.helpers import backup
-from tests.commands.console import Outcome, bkctl, process
-from tests.lives.inline import inline
-from tests.standin.cluster import Cluster
-from tests.standin.records import encode_key
-from tests.standin.sql import Rows, SqlServer
+from tests.support.console import Outcome, bkctl, process
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.records import encode_key
+from tests.support.fake_cluster.sql import Rows, SqlServer
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import Json, column, index, index_key, number, partitioned, row_key, row_v2
 from tests.tidb.stores import opened

@@ -10,10 +10,10 @@ from bkctl.restore.cluster.mvcc_sst_writer import Change, write_records
 from bkctl.tikv.importing import Importer
 from bkctl.tikv.pd import PdClient
 from bkctl.tikv.tikv import StoreClient
-from tests.standin.cluster import Cluster
-from tests.standin.data import StoreData
-from tests.standin.reading import Read, visible
-from tests.standin.records import parse_write, split_version
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.data import StoreData
+from tests.support.fake_cluster.reading import Read, visible
+from tests.support.fake_cluster.records import parse_write, split_version
 
 _TS = 450_000_000_000_000_000
 

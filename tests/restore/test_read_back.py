@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
-from tests.lives.inline import inline
 from tests.restore.into_cluster import Archive, restore
-from tests.standin.cluster import Cluster
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.stores import START_TS
 
 pytestmark = pytest.mark.usefixtures("at_once")

@@ -25,10 +25,10 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from bkctl.store.db.database import Database
 from examples.make_store import END_TS
-from tests.backup.helpers import backup, regions_from
 from tests.conftest import SampleStore
-from tests.lives.inline import inline
-from tests.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
+from tests.support.inline_execution import inline
+from tests.support.oracles import OracleLine, bench_tool, read_oracle, require_shared, require_tool
+from tests.support.take_backup import backup, regions_from
 
 STORES = ["mvcc-short", "mvcc-long"]
 CUTS = (0, 440000000000333333, 440000000000500000, 440000000001000000)

@@ -23,14 +23,14 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
-from tests.backup.helpers import files_of
-from tests.lives.inline import inline
 from tests.merge.chains import shared_chain
-from tests.oracles import ROOT, require_tool
 from tests.restore.test_restore import CUTS, chain, full, restored
-from tests.soak import rounds
 from tests.storage.clouds import url_of
 from tests.storage.servers import gcs_server
+from tests.support.inline_execution import inline
+from tests.support.oracles import ROOT, require_tool
+from tests.support.soak import rounds
+from tests.support.take_backup import files_of
 
 pytestmark = pytest.mark.thorough
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.backup.helpers import backup
-from tests.commands.console import Outcome
-from tests.lives.inline import inline
 from tests.restore.into_cluster import Archive, restore
-from tests.standin.cluster import Cluster
+from tests.support.console import Outcome
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.made import PUBLIC, MadeTidb, meta_key, name_of, partitioned
 from tests.tidb.stores import opened
 from tests.tidb.test_table_attributes import job

@@ -13,10 +13,10 @@ from bkctl.restore.plan import RestoreRequest, make_restore_plan
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.tikv.pd import PdClient
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
-from tests.lives.inline import inline
 from tests.restore.into_cluster import Archive, restore
-from tests.standin.cluster import Cluster
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.made import index, number, row_key, value_key
 from tests.tidb.stores import START_TS, opened
 

@@ -20,10 +20,10 @@ from bkctl.restore.directory.run import RestoreResult, restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from examples.make_store import END_TS, MID_TS, make_store, region_map_of
-from tests.backup.helpers import backup, regions_from
-from tests.backup.nights import store_shows
-from tests.lives.inline import inline
-from tests.oracles import require_tool
+from tests.support.backup_schedule import store_shows
+from tests.support.inline_execution import inline
+from tests.support.oracles import require_tool
+from tests.support.take_backup import backup, regions_from
 
 
 @pytest.fixture(scope="module")

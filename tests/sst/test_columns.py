@@ -19,8 +19,8 @@ from bkctl.sst.format.index import IndexShape, index_entries
 from bkctl.sst.read.batch_decoder import decode_blocks, index_columns, row_counts, user_keys
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.sst.write.block_encoder import encode_blocks
-from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal, varints
+from tests.support.soak import rounds
 
 Record = tuple[bytes, int, int, bytes]
 user_key = st.binary(max_size=6) | st.builds(

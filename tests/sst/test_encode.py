@@ -22,7 +22,7 @@ from bkctl.sst.format.index import IndexShape, index_entries
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
 from bkctl.sst.write.writer import Compression, SstWriter
-from tests.oracles import require_tool
+from tests.support.oracles import require_tool
 
 keys = st.one_of(
     st.binary(max_size=4),

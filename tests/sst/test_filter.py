@@ -15,7 +15,7 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.range_filter import write_window
 from bkctl.sst.write.writer import Compression, SstWriter
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 KEYS = [b"z%05d" % number for number in range(3000)]
 

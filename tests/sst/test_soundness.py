@@ -13,8 +13,6 @@ from bkctl.errors import CancelledError, CorruptionError
 from bkctl.sst.check.validation import check_ends, check_outline, check_sound
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.format.footer import BlockHandle
-from tests.oracles import require_shared
-from tests.soak import rounds
 from tests.sst.mutations import mutated, sound_files
 from tests.sst.table_builder import (
     BytesReader,
@@ -24,6 +22,8 @@ from tests.sst.table_builder import (
     internal,
     varints,
 )
+from tests.support.oracles import require_shared
+from tests.support.soak import rounds
 
 BLOCKS: list[Records] = [
     [(internal(b"a"), b"1"), (internal(b"b"), b"2")],

@@ -22,7 +22,6 @@ from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.checksums import ChecksumType as StoredChecksum
 from bkctl.sst.format.corruption import Damage, DamageList
 from bkctl.sst.read.reader import SstReader
-from tests.soak import rounds
 from tests.sst.rocks import SHARED, records, write_sst
 from tests.sst.table_builder import (
     BytesReader,
@@ -31,6 +30,7 @@ from tests.sst.table_builder import (
     internal,
     varints,
 )
+from tests.support.soak import rounds
 
 Tune = Callable[[BlockBasedOptions, Options], None]
 

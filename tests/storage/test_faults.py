@@ -27,10 +27,10 @@ from bkctl.storage.base import (
 from bkctl.storage.metrics import Metrics
 from bkctl.storage.retry import RetryPolicy, RetryStorage
 from bkctl.storage.url import open_storage, parse_storage
-from tests.soak import rounds, some
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import Clock, Fault, FaultProxy, one_in
+from tests.support.soak import rounds, some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 

@@ -12,10 +12,10 @@ from botocore.exceptions import ClientError
 from bkctl.errors import StorageError, UsageError
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
-from tests.soak import some
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.keeping import AzureKeeper, GcsKeeper, keeping, s3_client
 from tests.storage.servers import FaultProxy, answering
+from tests.support.soak import some
 
 pytestmark = pytest.mark.xdist_group("object-stores")
 

@@ -25,7 +25,7 @@ from bkctl.errors import CorruptionError
 from bkctl.store.db.database import Database
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan import merging_scan as merge
-from tests.soak import rounds
+from tests.support.soak import rounds
 
 Pairs = list[tuple[bytes, bytes]]
 keys = st.binary(max_size=3) | st.integers(0, 40).map(lambda n: b"row%04d" % n)

@@ -12,13 +12,13 @@ from rocksdict import Options, Rdict
 
 from bkctl.store.encryption.dictionary import AtRest
 from bkctl.store.open_store import SourceOptions
-from tests.soak import some
 from tests.store.at_rest import INSERT, EncryptedStore, encrypt_store, record
 from tests.store.encrypted import (
     fill,
     options_of,
     read,
 )
+from tests.support.soak import some
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("shared_memory")]
 

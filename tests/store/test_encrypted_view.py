@@ -13,7 +13,6 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
-from tests.soak import rounds
 from tests.store.at_rest import METHODS, EncryptedStore, encrypt_store
 from tests.store.encrypted import (
     SECRET,
@@ -23,6 +22,7 @@ from tests.store.encrypted import (
     records_of,
 )
 from tests.store.test_source import listing
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.usefixtures("shared_memory")
 

@@ -15,10 +15,10 @@ from bkctl.store.datadir.layout import locate
 from bkctl.store.format.manifest import read_manifest
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.snapshot.wal_replay import flush_here
-from tests.soak import rounds
 from tests.store.held import in_view
 from tests.store.histories import History, content, live, opened
 from tests.store.logged import State
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

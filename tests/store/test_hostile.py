@@ -9,8 +9,8 @@ from rocksdict import DBCompressionType, Options, Rdict
 
 from bkctl.errors import CorruptionError
 from bkctl.store.open_store import Source, SourceOptions
-from tests.commands.console import bkctl
 from tests.sst.mutations import with_wild_restart
+from tests.support.console import bkctl
 
 pytestmark = pytest.mark.thorough
 

@@ -11,7 +11,7 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.build.layered_store import LayeredStore, LayerFile, build_layers
-from tests.soak import some
+from tests.support.soak import some
 
 KEYS = [b"z%04d" % number for number in range(1000)]
 

@@ -14,8 +14,8 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.store.format.version_state import Lineage, Span
 from bkctl.store.open_store import Source, SourceOptions
-from tests.backup.nights import Nights, at
-from tests.soak import rounds
+from tests.support.backup_schedule import Nights, at
+from tests.support.soak import rounds
 
 
 @pytest.fixture

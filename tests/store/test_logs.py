@@ -16,9 +16,9 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.db.database import Database
 from bkctl.store.format.wal_reader import read_wal
 from bkctl.store.open_store import Source, SourceOptions
-from tests.soak import rounds
 from tests.store.held import held
 from tests.store.logged import LoggedStore, make_logged_store, open_tuned
+from tests.support.soak import rounds
 
 ROUNDS = rounds(6, soak=500)
 

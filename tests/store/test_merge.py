@@ -13,8 +13,8 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.sst.read.batch_decoder import Columns, decode_blocks
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.store.scan.merging_scan import merge
-from tests.soak import rounds
 from tests.sst.table_builder import encode_block, internal
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

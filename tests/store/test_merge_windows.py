@@ -15,8 +15,8 @@ from bkctl.store.scan import merging_scan as merge
 from bkctl.store.scan import run_cursor as cursor
 from bkctl.store.scan.merging_scan import MergedScan
 from bkctl.store.scan.table_cache import Tables
-from tests.soak import rounds
 from tests.sst.table_builder import TableBuilder, encode_block, internal, varints
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

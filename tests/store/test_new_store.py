@@ -14,7 +14,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.build.create import TIKV_FAMILIES, NewStore
 from bkctl.store.open_store import Source, SourceOptions
-from tests.oracles import require_tool
+from tests.support.oracles import require_tool
 
 KEYS = [b"z%04d" % number for number in range(1000)]
 

@@ -15,7 +15,6 @@ from bkctl.store.db.database import Database
 from bkctl.store.scan import record_scan as row_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.record_scan import RowScan
-from tests.soak import rounds
 from tests.store.test_column_scan import (
     Pairs,
     Store,
@@ -25,6 +24,7 @@ from tests.store.test_column_scan import (
     opened,
     steps,
 )
+from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

@@ -11,8 +11,8 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 
-from tests.standin.cluster import Cluster
-from tests.standin.sql import Rows, SqlProblem
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.sql import Rows, SqlProblem
 from tests.tidb.made import Json, meta_key, name_of, row_key
 
 _NAMES = re.compile(r"`((?:[^`]|``)+)`\.`((?:[^`]|``)+)`")

@@ -10,7 +10,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.archive.br_tables import TablesArchive
+from tests.support.br.table_rules import TablesArchive
 from tests.tidb.made import Json, MadeTidb, Moment
 
 START_TS = 460_000_000_000_000_000

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.archive.br_tables import TablesArchive
-from tests.commands.console import bkctl
 from tests.fleet.commands import Fleet
-from tests.real.stores import truth, unpack
+from tests.support.br.table_rules import TablesArchive
+from tests.support.console import bkctl
+from tests.support.real_stores import truth, unpack
 from tests.tidb.made import MadeTidb, Moment, index
 from tests.tidb.stores import pairs_of
 

@@ -15,7 +15,7 @@ from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.schemas import Schemas
 from bkctl.export.model.tables import chosen_tables
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
-from tests.commands.console import process
+from tests.support.console import process
 from tests.tidb.random_columns import quote
 from tests.tidb.random_ddl import Definition, random_definition
 from tests.tidb.real_server import RealServer, require

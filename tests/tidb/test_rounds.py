@@ -9,9 +9,9 @@ import pytest
 
 from bkctl.backup.finalize import br_schemas as schemas
 from examples.tikv_store import TikvStore
-from tests.backup.helpers import backup
 from tests.merge.chains import merged
-from tests.soak import rounds
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 from tests.tidb.made import WRITE_REORG, MadeTidb, index, number, partitioned, row_key
 from tests.tidb.stores import START_TS, check_archive, pairs_of
 

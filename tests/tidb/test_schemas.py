@@ -14,9 +14,9 @@ from bkctl.maintain.check.metadata import check_description
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.archive.br_tables import TablesArchive
-from tests.backup.helpers import Quiet, backup, request
-from tests.commands.console import bkctl
+from tests.support.br.table_rules import TablesArchive
+from tests.support.console import bkctl
+from tests.support.take_backup import Quiet, backup, request
 from tests.tidb.made import (
     WRITE_REORG,
     MadeTidb,

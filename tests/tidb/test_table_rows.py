@@ -10,7 +10,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.values.table_decoder import shown_rows
-from tests.soak import rounds
+from tests.support.soak import rounds
 from tests.tidb import made
 from tests.tidb.made_rows import MadeRow, MadeTable
 from tests.tidb.sql_values import MAKERS, UNSIGNED

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import pytest
 
 from bkctl.codec.tso import to_datetime
-from tests.backup.helpers import backup
-from tests.commands.console import Outcome, bkctl
 from tests.export.exported import export, tables_in
-from tests.lives.inline import inline
-from tests.standin.cluster import Cluster
-from tests.standin.sql import SqlServer
+from tests.support.console import Outcome, bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.fake_cluster.sql import SqlServer
+from tests.support.inline_execution import inline
+from tests.support.take_backup import backup
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import (
     Json,

@@ -16,10 +16,10 @@ from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
-from tests.commands.console import bkctl
-from tests.model import History
 from tests.store.at_rest import EncryptedStore, encrypt_store
 from tests.store.encrypted import plain_bytes_in
+from tests.support.backup_model import History
+from tests.support.console import bkctl
 from tests.titan.test_stores import NotAsColumns, assert_shows, made, many_values
 from tests.titan.titan_store import MANIFEST, TitanStore
 

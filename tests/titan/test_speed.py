@@ -18,7 +18,7 @@ from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView
 from examples.tikv_store import TikvStore
-from tests.soak import IS_SOAK, rounds
+from tests.support.soak import IS_SOAK, rounds
 from tests.titan.blob_writer import LZ4
 from tests.titan.titan_store import TitanStore
 

@@ -31,11 +31,11 @@ from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.snapshot import open_file_set as pins
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.titan import blobs
-from tests.commands.console import bkctl
-from tests.histories import histories
-from tests.model import History
 from tests.mvcc.test_scan import scan
-from tests.soak import rounds
+from tests.support.backup_model import History
+from tests.support.console import bkctl
+from tests.support.histories import histories
+from tests.support.soak import rounds
 from tests.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
 from tests.titan.titan_store import MANIFEST, TitanStore
 

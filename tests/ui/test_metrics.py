@@ -17,7 +17,7 @@ from bkctl.repository.backup_dir.report import RangeCounts, RangeError, Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.ui.metrics.backup_metrics import FAMILIES, RunMetrics
 from bkctl.ui.metrics.metrics_file import Samples, read_samples, write_metrics
-from tests.oracles import ROOT
+from tests.support.oracles import ROOT
 from tests.ui.runs import backup_range
 
 END_TS = 440000000001000000

@@ -13,7 +13,7 @@ from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_csv
 from bkctl.ui.terminal.printable import printable
-from tests.commands.console import bkctl
+from tests.support.console import bkctl
 from tests.ui.runs import Clock, backup_range
 
 HOSTILE = {

@@ -12,8 +12,8 @@ from bkctl.maintain.verify.verifier import Against, Verification, Verifier
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
-from tests.backup.helpers import Quiet, backup, whole
-from tests.kept_open import KeptOpen
+from tests.support.open_store import KeptOpen
+from tests.support.take_backup import Quiet, backup, whole
 
 
 class Chain(KeptOpen):

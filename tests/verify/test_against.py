@@ -23,7 +23,7 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
 from examples.tikv_store import TikvStore
-from tests.archive.made_backups import MadeBackup, Record, put
+from tests.support.handmade_backups import MadeBackup, Record, put
 
 LONG = b"x" * 300
 TXN = SnapshotSpec(0, 100, is_raw=False)

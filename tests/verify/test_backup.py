@@ -16,11 +16,11 @@ from bkctl.maintain.check.metadata import check_description
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, decode_meta, encode_meta
 from examples.make_store import MID_TS
-from tests.archive.made_backups import MadeBackup, check_all, existing, put
-from tests.backup.helpers import backup
 from tests.conftest import SampleStore
-from tests.oracles import require_shared
-from tests.soak import rounds
+from tests.support.handmade_backups import MadeBackup, check_all, existing, put
+from tests.support.oracles import require_shared
+from tests.support.soak import rounds
+from tests.support.take_backup import backup
 
 END = 1 << 62
 

@@ -18,10 +18,17 @@ from bkctl.errors import CancelledError
 from bkctl.maintain.check.file import HashingReader, PairCheck, pairs_of
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.storage.local import LocalStorage
-from tests.archive.made_backups import MadeBackup, Record, check_files, existing, put, write_record
-from tests.backup.helpers import backup, files_of
-from tests.model import crc64
-from tests.oracles import require_shared
+from tests.support.backup_model import crc64
+from tests.support.handmade_backups import (
+    MadeBackup,
+    Record,
+    check_files,
+    existing,
+    put,
+    write_record,
+)
+from tests.support.oracles import require_shared
+from tests.support.take_backup import backup, files_of
 from tests.verify.test_backup import overwrite
 
 LONG = b"x" * 300

@@ -22,12 +22,12 @@ from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
-from tests.archive.made_backups import MadeBackup
-from tests.backup.helpers import Quiet, backup, files_of, regions_from, whole
 from tests.conftest import SampleStore
-from tests.forked import started
-from tests.oracles import read_oracle, require_shared
-from tests.soak import some
+from tests.support.forked import started
+from tests.support.handmade_backups import MadeBackup
+from tests.support.oracles import read_oracle, require_shared
+from tests.support.soak import some
+from tests.support.take_backup import Quiet, backup, files_of, regions_from, whole
 
 
 def verify(

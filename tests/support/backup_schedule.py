@@ -1,0 +1,133 @@
+"""A store that lives on from one backup to the next, and whether they show what it shows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
+
+from bkctl.backup.incremental.base_selection import Base
+from bkctl.backup.incremental.timestamp_eligibility import Proof
+from bkctl.codec.cipher import Cipher
+from bkctl.codec.memcomparable import decode
+from bkctl.codec.tso import compose
+from bkctl.mvcc.format.keys import decode_ts, versioned_key
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.url import open_storage, parse_storage
+from examples.tikv_store import FAMILIES, TikvStore
+from tests.support.backup_model import parse_version
+from tests.support.handmade_backups import write_record
+from tests.support.take_backup import backup, whole
+
+Pairs = dict[bytes, bytes]
+
+LONG = b"long" * 100
+"""A value that lies in `default`."""
+
+
+def at(minute: float) -> int:
+    """A TSO of a calendar that is long past."""
+    return compose(1_700_000_000_000 + int(minute * 60_000))
+
+
+class Nights:
+    """A store that stays open, and a repository; options are those of all backups."""
+
+    def __init__(self, folder: Path, **options: Any) -> None:
+        self.folder, self.repository = folder, folder / "repo"
+        self.options = {"load_regions": whole, "incremental": True, **options}
+        self.store = TikvStore(folder / "store")
+
+    def put(self, key: bytes, minute: float, value: bytes = b"v") -> None:
+        self.store.must_prewrite_put(key, value, key, at(minute) - 1)
+        self.store.must_commit(key, at(minute) - 1, at(minute))
+
+    def delete(self, key: bytes, minute: float) -> None:
+        self.store.must_prewrite_delete(key, key, at(minute) - 1)
+        self.store.must_commit(key, at(minute) - 1, at(minute))
+
+    def ingest(self, minute: float, value: bytes, keys: Iterable[bytes]) -> None:
+        """Take in a file of short values that was made elsewhere, as imports do."""
+        path = self.folder / "ingested.sst"
+        writer = SstFileWriter(Options(raw_mode=True))
+        writer.open(str(path))
+        for key in sorted(keys):
+            record = write_record(b"P", at(minute) - 1, value)
+            writer[versioned_key(key, at(minute))] = record
+        writer.finish()
+        self.store._families["write"].ingest_external_file([str(path)], IngestExternalFileOptions())
+        path.unlink()
+
+    def drop(self, start: bytes, end: bytes) -> None:
+        """Take all versions of some keys away without a trace, as for a dropped table."""
+        for family in ("write", "default"):
+            self.store._families[family].delete_range(
+                versioned_key(start, 2**64 - 1), versioned_key(end, 2**64 - 1)
+            )
+
+    def remove(self, key: bytes, minute: float) -> None:
+        """Delete a version's record by itself, as for a small table that is dropped."""
+        del self.store._families["write"][versioned_key(key, at(minute))]
+
+    def compact(self, start: bytes, end: bytes) -> None:
+        """Write the records of some keys to their last level."""
+        family = self.store._families["write"]
+        family.flush()
+        family.compact_range(versioned_key(start, 2**64 - 1), versioned_key(end, 2**64 - 1))
+
+    def restart(self) -> None:
+        self.store.close()
+        self.store = TikvStore(self.store.path)
+
+    def back_up(self, name: str, minute: float, **options: Any) -> Report:
+        given = {**self.options, **options}
+        report = backup(self.store.path, self.repository, name=name, end_ts=at(minute), **given)
+        assert report.status == "ok", report.errors
+        return report
+
+    def shown(self, name: str | None = None, cipher: Cipher | None = None) -> Pairs:
+        return chain_shows(self.repository, name, cipher)
+
+    @property
+    def there(self) -> Pairs:
+        return store_shows(self.store.path)
+
+
+def chain_shows(repository: Path, name: str | None = None, cipher: Cipher | None = None) -> Pairs:
+    """All pairs of a backup and what it builds on; of the newest without a name."""
+    with open_storage(parse_storage(str(repository))) as storage:
+        found = open_chain(storage, name, cipher=cipher).scan(b"", b"")
+        return {answer.key: answer.value or b"" for answer in found}
+
+
+def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
+    """What a reader at `end_ts` sees, by RocksDB's own account of the records."""
+    options = Options(raw_mode=True)
+    families = dict.fromkeys(FAMILIES[1:], options)
+    access = AccessType.read_only(False)
+    db = Rdict(str(path), options, column_families=families, access_type=access)
+    found: Pairs = {}
+    decided = set()
+    for key, record in db.get_column_family("write").items():
+        assert isinstance(key, bytes)
+        raw_key, ts = decode(key[1:-8]), decode_ts(key[-8:])
+        version = parse_version(record)
+        if raw_key in decided or ts > end_ts or version.kind not in "PD":
+            continue
+        decided.add(raw_key)
+        if version.kind == "P" and version.short_value is None:
+            value = db[versioned_key(raw_key, version.start_ts)]
+            assert isinstance(value, bytes)
+            found[raw_key] = value
+        elif version.kind == "P":
+            found[raw_key] = version.short_value or b""
+    db.close()
+    return found
+
+
+def by_timestamps(base: Base, stores: object, doubt: str) -> Proof:
+    """Stands in for `prove` where all that is proven is what the base is complete through."""
+    return Proof(base.whole)

@@ -1,0 +1,94 @@
+"""What all calls of a store have in common: what befalls them, and how refusals are answered."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+import grpc
+
+from bkctl.codec.proto import errorpb_pb2
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.regions import Region
+from tests.support.fake_cluster.state import Refused, State, Store
+
+_Response = TypeVar("_Response")
+_EARLY = frozenset({Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER, Fault.MOVE_PEER})
+LATE = frozenset({Fault.LATE_SPLIT, Fault.LATE_MOVE})
+
+
+class Failed(Exception):
+    """A call that ends with a status of gRPC, as TiKV's import service does with its errors."""
+
+    def __init__(self, message: str, code: grpc.StatusCode = grpc.StatusCode.UNKNOWN) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Calls:
+    """Answers the calls of a store, one at a time all over the cluster."""
+
+    def __init__(self, state: State, store: Store) -> None:
+        self.state = state
+        self.store = store
+
+    def answer(
+        self,
+        method: str,
+        region_id: int,
+        context: grpc.ServicerContext,
+        work: Callable[[frozenset[Fault]], _Response],
+        refuse: Callable[[errorpb_pb2.Error], _Response],
+    ) -> _Response:
+        """Do `work`, which is told what befalls it; what it raises is the answer."""
+        with self.state.lock:
+            drawn = self.state.faults.draw(method, self.store.id)
+        if Fault.SLOW in drawn:
+            time.sleep(self.state.faults.delay)
+        if Fault.CUT in drawn:
+            _cut(context)
+        try:
+            response = self._work(region_id, drawn, work, refuse)
+        except Failed as failed:
+            context.abort(failed.code, str(failed))
+        if Fault.LOST_ANSWER in drawn:
+            _cut(context)
+        return response
+
+    def _work(
+        self,
+        region_id: int,
+        drawn: frozenset[Fault],
+        work: Callable[[frozenset[Fault]], _Response],
+        refuse: Callable[[errorpb_pb2.Error], _Response],
+    ) -> _Response:
+        try:
+            with self.state.lock:
+                region = self.state.regions.find(region_id)
+                if region and drawn & _EARLY:
+                    self.state.change(region, drawn & _EARLY)
+                _refuse_if(drawn, region, self.store)
+                return work(drawn)
+        except Refused as refused:
+            return refuse(refused.error)
+
+
+def _refuse_if(drawn: frozenset[Fault], region: Region | None, store: Store) -> None:
+    region_id = region.id if region else 0
+    if Fault.NO_LEADER in drawn:
+        raise Refused("not leader", not_leader=errorpb_pb2.NotLeader(region_id=region_id))
+    if Fault.BUSY in drawn:
+        busy = errorpb_pb2.ServerIsBusy(reason="scheduler is busy")
+        raise Refused("server is busy", server_is_busy=busy)
+    if Fault.TOO_MANY_FILES in drawn:
+        busy = errorpb_pb2.ServerIsBusy(reason="too many sst files are ingesting")
+        raise Refused(busy.reason, server_is_busy=busy)
+    if Fault.FULL in drawn:
+        full = errorpb_pb2.DiskFull(store_id=[store.id], reason="disk full")
+        raise Refused("disk full", disk_full=full)
+
+
+def _cut(context: Any) -> NoReturn:
+    context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+    raise AssertionError

@@ -1,0 +1,194 @@
+"""The part of the Tikv service that ends transactions, on the leader and then on all replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+
+import grpc
+
+from bkctl.codec.proto import errorpb_pb2
+from bkctl.codec.proto.kvrpcpb_pb2 import (
+    BatchRollbackRequest,
+    BatchRollbackResponse,
+    CheckSecondaryLocksRequest,
+    CheckSecondaryLocksResponse,
+    CheckTxnStatusRequest,
+    CheckTxnStatusResponse,
+    CommitRequest,
+    CommitResponse,
+    Context,
+    PessimisticRollbackRequest,
+    PessimisticRollbackResponse,
+    ResolveLockRequest,
+    ResolveLockResponse,
+    TxnInfo,
+)
+from tests.support.fake_cluster.calls import Calls
+from tests.support.fake_cluster.faults import Fault
+from tests.support.fake_cluster.reading import locks_in
+from tests.support.fake_cluster.regions import Region
+from tests.support.fake_cluster.state import State, Store
+from tests.support.fake_cluster.transactions import Denied, Ending, check_secondaries, check_status
+
+_Response = TypeVar("_Response")
+
+
+class EndingCalls:
+    """A store's calls that end transactions."""
+
+    def __init__(self, state: State, store: Store) -> None:
+        self._state = state
+        self._store = store
+        self._calls = Calls(state, store)
+
+    def check_status(
+        self, request: CheckTxnStatusRequest, context: grpc.ServicerContext
+    ) -> CheckTxnStatusResponse:
+        """KvCheckTxnStatus."""
+
+        def work(region: Region) -> CheckTxnStatusResponse:
+            self._check_keys(region, [request.primary_key])
+            ending = Ending(self._store.data, request.lock_ts)
+            try:
+                response = check_status(ending, request)
+            except Denied as denied:
+                return CheckTxnStatusResponse(error=denied.error)
+            self._state.write(region, ending.changes)
+            return response
+
+        return self._answer(
+            "KvCheckTxnStatus", request.context, context, work, CheckTxnStatusResponse
+        )
+
+    def check_secondaries(
+        self, request: CheckSecondaryLocksRequest, context: grpc.ServicerContext
+    ) -> CheckSecondaryLocksResponse:
+        """KvCheckSecondaryLocks."""
+
+        def work(region: Region) -> CheckSecondaryLocksResponse:
+            self._check_keys(region, request.keys)
+            ending = Ending(self._store.data, request.start_version)
+            response = check_secondaries(ending, list(request.keys))
+            self._state.write(region, ending.changes)
+            return response
+
+        return self._answer(
+            "KvCheckSecondaryLocks", request.context, context, work, CheckSecondaryLocksResponse
+        )
+
+    def resolve(
+        self, request: ResolveLockRequest, context: grpc.ServicerContext
+    ) -> ResolveLockResponse:
+        """KvResolveLock: the keys given, or all of the region's that the transactions hold."""
+
+        def work(region: Region) -> ResolveLockResponse:
+            self._check_keys(region, request.keys)
+            ends = list(request.txn_infos)
+            if not ends:
+                ends = [TxnInfo(txn=request.start_version, status=request.commit_version)]
+            changes = []
+            try:
+                for end in ends:
+                    ending = Ending(self._store.data, end.txn)
+                    for raw_key in request.keys or self._held(region, end.txn):
+                        if end.status:
+                            ending.commit(raw_key, end.status)
+                        else:
+                            ending.clean_up(raw_key)
+                    changes += ending.changes
+            except Denied as denied:
+                return ResolveLockResponse(error=denied.error)
+            self._state.write(region, changes)
+            return ResolveLockResponse()
+
+        return self._answer("KvResolveLock", request.context, context, work, ResolveLockResponse)
+
+    def roll_back_pessimistic(
+        self, request: PessimisticRollbackRequest, context: grpc.ServicerContext
+    ) -> PessimisticRollbackResponse:
+        """KVPessimisticRollback: only locks that are pessimistic, and no newer than asked for."""
+
+        def work(region: Region) -> PessimisticRollbackResponse:
+            self._check_keys(region, request.keys)
+            ending = Ending(self._store.data, request.start_version)
+            for raw_key in request.keys or self._held(region, request.start_version):
+                lock = ending.lock_on(raw_key)
+                if lock is None or lock.kind != "S" or lock.start_ts != request.start_version:
+                    continue
+                if lock.for_update_ts <= request.for_update_ts:
+                    ending.unlock(raw_key)
+            self._state.write(region, ending.changes)
+            return PessimisticRollbackResponse()
+
+        return self._answer(
+            "KVPessimisticRollback", request.context, context, work, PessimisticRollbackResponse
+        )
+
+    def commit(self, request: CommitRequest, context: grpc.ServicerContext) -> CommitResponse:
+        """KvCommit."""
+
+        def end(ending: Ending) -> None:
+            for raw_key in request.keys:
+                ending.commit(raw_key, request.commit_version)
+
+        return self._end("KvCommit", request, context, end, CommitResponse)
+
+    def roll_back(
+        self, request: BatchRollbackRequest, context: grpc.ServicerContext
+    ) -> BatchRollbackResponse:
+        """KvBatchRollback."""
+
+        def end(ending: Ending) -> None:
+            for raw_key in request.keys:
+                ending.clean_up(raw_key)
+
+        return self._end("KvBatchRollback", request, context, end, BatchRollbackResponse)
+
+    def _end(
+        self,
+        method: str,
+        request: CommitRequest | BatchRollbackRequest,
+        context: grpc.ServicerContext,
+        end: Callable[[Ending], None],
+        response: Callable[..., _Response],
+    ) -> _Response:
+        """End the transaction of a request for some keys: for all of them, or for none."""
+
+        def work(region: Region) -> _Response:
+            self._check_keys(region, request.keys)
+            ending = Ending(self._store.data, request.start_version)
+            try:
+                end(ending)
+            except Denied as denied:
+                return response(error=denied.error)
+            self._state.write(region, ending.changes)
+            return response()
+
+        return self._answer(method, request.context, context, work, response)
+
+    def _answer(
+        self,
+        method: str,
+        asked: Context,
+        context: grpc.ServicerContext,
+        work: Callable[[Region], _Response],
+        response: Callable[..., Any],
+    ) -> _Response:
+        def in_region(_drawn: frozenset[Fault]) -> _Response:
+            return work(self._state.region_for(self._store, asked))
+
+        def refuse(error: errorpb_pb2.Error) -> _Response:
+            refused: _Response = response(region_error=error)
+            return refused
+
+        return self._calls.answer(method, asked.region_id, context, in_region, refuse)
+
+    def _check_keys(self, region: Region, keys: Iterable[bytes]) -> None:
+        for raw_key in keys:
+            self._state.check_key(self._state.bound(raw_key), region)
+
+    def _held(self, region: Region, start_ts: int) -> list[bytes]:
+        """The keys of a region that a transaction has locked."""
+        found = locks_in(self._store.data, region.start, region.end)
+        return [raw_key for raw_key, lock in found if lock.start_ts == start_ts]

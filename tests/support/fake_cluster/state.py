@@ -1,0 +1,220 @@
+"""All that the stand-in's servers share: regions, stores' records, time, and what went wrong.
+
+Whoever reads or changes it holds `lock`, for as long as what they do is to be one step.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2, metapb_pb2, raft_serverpb_pb2
+from tests.support.fake_cluster.data import Change, FileFacts, FileReader, StoreData
+from tests.support.fake_cluster.faults import Fault, Faults
+from tests.support.fake_cluster.records import decode_key, encode_key
+from tests.support.fake_cluster.regions import Peer, Region, RegionMap
+
+LOGICAL_BITS = 18
+
+
+class Refused(Exception):
+    """A request that a region's peer does not do; `error` says why, as in the answer."""
+
+    def __init__(self, message: str, **why: object) -> None:
+        super().__init__(message)
+        self.error = errorpb_pb2.Error(message=message, **why)  # type: ignore[arg-type]
+
+
+@dataclass(frozen=True, slots=True)
+class Uploaded:
+    """An SST file that waits in a store to be ingested."""
+
+    path: Path
+    facts: FileFacts
+
+
+@dataclass(slots=True)
+class Store:
+    """A store: `uploads` by what TiKV makes their file names of.
+
+    A TiFlash has learners only, and takes files at its `peer_address` alone.
+    """
+
+    id: int
+    data: StoreData
+    is_tiflash: bool = False
+    address: str = ""
+    peer_address: str = ""
+    is_importing: bool = False
+    uploads: dict[tuple[str, int, int, int, str], Uploaded] = field(default_factory=dict)
+
+
+class State:
+    """The cluster as its servers know it."""
+
+    def __init__(
+        self,
+        regions: RegionMap,
+        stores: Iterable[Store],
+        files: FileReader,
+        faults: Faults,
+        is_raw: bool,
+        api: int,
+    ) -> None:
+        self.lock = threading.RLock()
+        self.regions = regions
+        self.stores = {store.id: store for store in stores}
+        self.files = files
+        self.faults = faults
+        self.is_raw = is_raw
+        self.api_version = api
+        self.findings: list[str] = []
+        self.split_keys: list[bytes] = []
+        self.clock_ms = 0
+        self.applied = 5
+        self._last_ts = 0
+        for region in regions:
+            self.record(region)
+
+    def now(self, count: int = 1) -> int:
+        """The last of `count` new timestamps: PD's clock is the machine's, and `clock_ms` on."""
+        with self.lock:
+            physical = time.time_ns() // 1_000_000 + self.clock_ms
+            self._last_ts = max(self._last_ts, physical << LOGICAL_BITS) + count
+            return self._last_ts
+
+    def region_for(self, store: Store, context: kvrpcpb_pb2.Context) -> Region:
+        """The region that a request is for, if this store leads it; else Refused, as TiKV would."""
+        if context.peer.store_id != store.id:
+            mismatch = errorpb_pb2.StoreNotMatch(
+                request_store_id=context.peer.store_id, actual_store_id=store.id
+            )
+            raise Refused("store not match", store_not_match=mismatch)
+        region = self.regions.find(context.region_id)
+        peer = region.peer_on(store.id) if region else None
+        if region is None or peer is None:
+            missing = errorpb_pb2.RegionNotFound(region_id=context.region_id)
+            raise Refused(f"region {context.region_id} not found", region_not_found=missing)
+        if region.leader.store_id != store.id:
+            leader = errorpb_pb2.NotLeader(region_id=region.id, leader=region.leader.message())
+            raise Refused("not leader", not_leader=leader)
+        if context.peer.id != peer.id:
+            other = errorpb_pb2.MismatchPeerId(
+                request_peer_id=context.peer.id, store_peer_id=peer.id
+            )
+            raise Refused("mismatch peer id", mismatch_peer_id=other)
+        if context.region_epoch.version != region.version:
+            raise self.stale(region)
+        return region
+
+    def stale(self, region: Region) -> Refused:
+        """The answer to an epoch that is not the region's, with what was split off it."""
+        before = self.regions.before(region)
+        known = [region] if before is None else [region, before]
+        epochs = errorpb_pb2.EpochNotMatch(current_regions=[known.message() for known in known])
+        return Refused("epoch not match", epoch_not_match=epochs)
+
+    def check_key(self, key: bytes, region: Region, is_end: bool = False) -> None:
+        """Refuse a key (as in regions' bounds) that lies out of a region; an end may be its own."""
+        if region.has(key) or (is_end and key == region.end):
+            return
+        outside = errorpb_pb2.KeyNotInRegion(
+            key=key, region_id=region.id, start_key=region.start, end_key=region.end
+        )
+        raise Refused("key not in region", key_not_in_region=outside)
+
+    def bound(self, raw_key: bytes) -> bytes:
+        """A key as regions' bounds have it."""
+        return raw_key if self.is_raw and self.api_version < 2 else encode_key(raw_key)
+
+    def write(self, region: Region, changes: list[Change]) -> None:
+        """Apply a command to all of a region's replicas."""
+        self.applied += 1
+        for peer in region.peers:
+            self.stores[peer.store_id].data.write(changes)
+
+    def change(self, region: Region, drawn: frozenset[Fault]) -> None:
+        """Have a region change as was drawn, where it can."""
+        if drawn & {Fault.SPLIT, Fault.LATE_SPLIT}:
+            inside = [key for key in self.split_keys if region.start < key and region.has(key)]
+            if inside:
+                self.split(region, self.faults.random.choice(inside))
+                region = self.regions.find(region.id) or region
+        if Fault.MERGE in drawn:
+            self.merge(region)
+        elif Fault.MOVE_LEADER in drawn:
+            voters = [peer for peer in region.voters if peer != region.leader]
+            if voters:
+                self.lead(region, self.faults.random.choice(voters).store_id)
+        elif drawn & {Fault.MOVE_PEER, Fault.LATE_MOVE}:
+            self.move_peer(region)
+
+    def split(self, region: Region, key: bytes) -> Region:
+        """Split a region; the new one is left of `key`."""
+        left, right = self.regions.split(region, key)
+        self.record(left)
+        self.record(right)
+        return left
+
+    def merge(self, region: Region) -> None:
+        """Merge a region into the next, if their replicas are on the same stores."""
+        merged = self.regions.merge(region)
+        if merged:
+            for peer in region.peers:
+                gone = Change("raft", _state_key(region.id), None)
+                self.stores[peer.store_id].data.write([gone])
+            self.record(merged)
+
+    def lead(self, region: Region, store_id: int) -> Region:
+        """Have another of its stores lead a region."""
+        peer = region.peer_on(store_id)
+        assert peer is not None
+        return self.regions.put(region, replace(region, leader=peer))
+
+    def move_peer(self, region: Region) -> Region:
+        """Bring a replica, and its records, to a store without; or only change the epoch."""
+        free = [store_id for store_id in self.stores if region.peer_on(store_id) is None]
+        if not free:
+            moved = self.regions.put(region, replace(region, conf_ver=region.conf_ver + 2))
+            self.record(moved)
+            return moved
+        old = next((peer for peer in region.voters if peer != region.leader), region.leader)
+        new = Peer(self.regions.new_id(), self.faults.random.choice(free))
+        source, target = self.stores[region.leader.store_id], self.stores[new.store_id]
+        start, end = b"z" + region.start, b"z" + region.end if region.end else b"{"
+        for family in ("default", "lock", "write"):
+            stale = [Change(family, key, None) for key, _ in target.data.scan(family, start, end)]
+            copied = [Change(family, *item) for item in source.data.scan(family, start, end)]
+            target.data.write(stale + copied)
+        peers = tuple(new if peer == old else peer for peer in region.peers)
+        leader = new if region.leader == old else region.leader
+        changed = replace(region, peers=peers, leader=leader, conf_ver=region.conf_ver + 2)
+        self.regions.put(region, changed)
+        self.stores[old.store_id].data.write([Change("raft", _state_key(region.id), None)])
+        self.record(changed)
+        return changed
+
+    def record(self, region: Region) -> None:
+        """Write down in each of its stores what a region is, as TiKV does."""
+        state = raft_serverpb_pb2.RegionLocalState(region=region.message())
+        record = Change("raft", _state_key(region.id), state.SerializeToString())
+        self.write(region, [record])
+
+    def may_split_at(self, data_key: bytes) -> None:
+        """Note a key of RocksDB's: regions may be split right there."""
+        if self.is_raw and self.api_version < 2:
+            self.split_keys.append(data_key[1:])
+        else:
+            self.split_keys.append(encode_key(decode_key(data_key[1:])[0]))
+
+
+def epoch_of(meta: metapb_pb2.RegionEpoch) -> tuple[int, int]:
+    """(conf_ver, version)."""
+    return meta.conf_ver, meta.version
+
+
+def _state_key(region_id: int) -> bytes:
+    return b"\x01\x03" + region_id.to_bytes(8, "big") + b"\x01"
