@@ -25,9 +25,9 @@ from tests.executor.machines import (
     network,
 )
 from tests.executor.stores import STORE_IDS, figures, window_options, write_cluster_file
-from tests.real.test_power_loss import cut, kv_log
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import rounds
+from tests.system.real_tikv.test_power_loss import cut, kv_log
 
 ROUNDS = rounds(0, soak=12)
 

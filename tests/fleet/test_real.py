@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.fleet.commands import Fleet, content
-from tests.real.test_power_loss import cut
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
+from tests.system.real_tikv.test_power_loss import cut
 
 pytestmark = pytest.mark.thorough
 

@@ -18,9 +18,9 @@ from tests.fleet.commands import Fleet
 from tests.fleet.conftest import ACKED, END_TS
 from tests.fleet.test_real import ACKED as FIGURES
 from tests.fleet.test_real import figures
-from tests.real.test_power_loss import cut
 from tests.support.console import bkctl
 from tests.support.real_stores import unpack
+from tests.system.real_tikv.test_power_loss import cut
 
 # The store that tikv1 is, and that the acknowledged writes are read from.
 CHOSEN, FIRST = 2, 0

@@ -20,9 +20,9 @@ from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.snapshot.wal_replay import flush_logs
 from tests.raft.plain import read_log
 from tests.raft.writer import Batch, FileWriter
-from tests.real.conftest import Unpacked
 from tests.support.real_stores import unpack
 from tests.support.soak import some
+from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = pytest.mark.thorough
 

@@ -1,4 +1,4 @@
-"""Rows and entries of indexes with other ids; those of a real TiDB: tests/real."""
+"""Rows and entries of indexes with other ids; those of a real TiDB: tests/system/real_tikv."""
 
 from __future__ import annotations
 

@@ -1,0 +1,71 @@
+"""What a release stored, unpacked; and what its stores held, as commands tell it."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import zstandard
+
+from tests.support.console import Outcome, bkctl
+from tests.system.compatibility.make import FOLDER
+
+Pairs = dict[str, str]
+RELEASES = sorted(path.name.removesuffix(".tar.zst") for path in FOLDER.glob("*.tar.zst"))
+
+
+class Stored:
+    """The folder of a release; see `tests.system.compatibility.make` for what is in it."""
+
+    def __init__(self, release: str, folder: Path) -> None:
+        self.folder = folder
+        archive = FOLDER / f"{release}.tar.zst"
+        with (
+            archive.open("rb") as file,
+            zstandard.ZstdDecompressor().stream_reader(file) as stream,
+            tarfile.open(fileobj=stream, mode="r|") as members,
+        ):
+            members.extractall(folder)
+        self._truth: Any = json.loads((folder / "truth.json").read_text())
+
+    def pairs(self, end: str, store: str = "store") -> Pairs:
+        """What a store held at an end, in hexadecimal."""
+        told: Pairs = self._truth[store][end]["pairs"]
+        return {key.upper(): value.upper() for key, value in told.items()}
+
+    def end_ts(self, end: str) -> int:
+        """The timestamp of an end."""
+        return int(self._truth["store"][end]["ts"])
+
+    def backup(self, repository: Path, name: str, end: str, *more: object) -> Outcome:
+        """Back the store up as of an end, with today's program."""
+        store = "raw" if "--raw" in more else "store"
+        path = self.folder / store
+        return bkctl(
+            "backup",
+            "--db",
+            path,
+            "--region-map",
+            f"{path}.regions.json",
+            "--json",
+            "--storage",
+            repository,
+            "--name",
+            name,
+            "--end-ts",
+            self.end_ts(end),
+            *more,
+            "--jobs",
+            1,
+            "--progress",
+            "none",
+        )
+
+
+def scanned(repository: Path, name: str, *more: object) -> Pairs:
+    """All pairs that a backup and its chain have."""
+    done = bkctl("scan", name, "--storage", repository, "--limit", 0, "--json", *more)
+    assert done.code == 0, done.stderr
+    return {pair["key"]: pair["value"] for pair in done.document["pairs"]}

@@ -1,0 +1,49 @@
+"""All that a release offered is still there: options, exit codes, and the fields of documents."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.system.compatibility.make import FOLDER
+from tests.system.compatibility.promises import documents, options
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
+
+PROMISED = {
+    path.name.partition(".")[0]: json.loads(path.read_text())
+    for path in sorted(FOLDER.glob("*.promises.json"))
+}
+COMMANDS = [(release, command) for release in PROMISED for command in PROMISED[release]["options"]]
+
+
+# What is decided by itself since: of a store that no process uses, locks are.
+NO_DEFAULT = {"--resolve-locks"}
+
+
+@pytest.mark.parametrize(("release", "command"), COMMANDS)
+def test_options_are_what_they_were(release, command):
+    today = {name: told for names, told in options()[command].items() for name in names.split()}
+    for names, then in PROMISED[release]["options"][command].items():
+        for name in names.split():
+            now = today[name]
+            if name in NO_DEFAULT and release == "a50a00a":
+                del then["default"]
+            assert set(then.pop("choices", [])) <= set(now.get("choices", [])), name
+            # What had to be given may have got a default.
+            assert then.pop("is_required", False) or not now.get("is_required"), name
+            assert now | then == now, name
+
+
+@pytest.mark.parametrize("release", PROMISED)
+def test_documents_have_the_fields_that_they_had(release: str, tmp_path: Path):
+    today = documents(release, tmp_path, "--no-resolve-locks")
+    for command, then in PROMISED[release]["documents"].items():
+        now = today[command]
+        assert now["exit_code"] == then["exit_code"], command
+        gone = then["fields"].keys() - now["fields"].keys()
+        assert not gone, command
+        for field, kinds in then["fields"].items():
+            assert set(now["fields"][field]) & set(kinds), (command, field)

@@ -1,0 +1,144 @@
+"""All that earlier releases stored opens whole, and today's backups build on it.
+
+Each NAME.tar.zst here was made by the release that the commit NAME is, by its own `bkctl backup`
+and `bkctl merge`, from the sample stores of `python -m tests.system.compatibility.make BKCTL NAME`.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from bkctl.tidb.tablecodec import table_prefix
+from tests.restore.rows import rows_of
+from tests.support.console import bkctl
+from tests.system.compatibility.make import CIPHER, ENDS
+from tests.system.compatibility.stored import RELEASES, Stored, scanned
+from tests.tidb.made import number, row_key
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
+    """What a release stored; tests leave it as it is."""
+    return Stored(request.param, tmp_path_factory.mktemp(request.param))
+
+
+@pytest.fixture
+def chain(stored: Stored, tmp_path: Path) -> Path:
+    """A full backup and two incrementals, for a test to change."""
+    return shutil.copytree(stored.folder / "chain", tmp_path / "chain")
+
+
+def test_a_chain_is_listed_shown_whole_and_can_be_read(stored: Stored) -> None:
+    chain = stored.folder / "chain"
+    listed = bkctl("list", "--storage", chain, "--json").document["backups"]
+    found = [(each["name"], each["state"], each["base"], each["orphan"]) for each in listed]
+    assert found == [
+        ("first", "complete", None, False),
+        ("second", "complete", "first", False),
+        ("third", "complete", "second", False),
+    ]
+    shown = bkctl("show", "latest", "--storage", chain)
+    assert (shown.code, "first → second → third" in shown.stdout) == (0, True), shown.stdout
+    deep = bkctl("verify", "--all", "--level", "deep", "--storage", chain)
+    assert deep.code == 0, deep.stderr
+    for end in ENDS[:3]:
+        assert scanned(chain, end) == stored.pairs(end)
+
+
+def test_keys_are_got_deleted_ones_are_not(stored: Stored) -> None:
+    first, third = stored.pairs("first"), stored.pairs("third")
+    long = max(third, key=lambda key: len(third[key]))
+    gone = min(first.keys() - third.keys())
+    got = bkctl("get", long, "--storage", stored.folder / "chain", "--json")
+    assert (got.code, got.document["value"]) == (0, third[long])
+    assert bkctl("get", gone, "--storage", stored.folder / "chain").code == 1
+
+
+def test_a_table_is_scanned_by_its_name(stored: Stored) -> None:
+    chain, pairs = stored.folder / "chain", stored.pairs("third")
+    first, behind = (table_prefix(table).hex().upper() for table in (101, 102))
+    rows = {key: value for key, value in pairs.items() if first <= key < behind}
+    found = scanned(chain, "third", "--start-key", "test.a")
+    assert rows
+    assert found == rows
+    one = bkctl("scan", "--storage", chain, "--start-key", "Test.A_r3", "--limit", 1, "--json")
+    assert one.document["pairs"][0]["key"] == row_key(101, number(3)).hex().upper()
+
+
+def test_a_chain_is_restored(stored: Stored, tmp_path: Path) -> None:
+    target = tmp_path / "restored"
+    done = bkctl("restore", "--storage", stored.folder / "chain", "--to", target)
+    assert done.code == 0, done.stderr
+    rows = {key.hex().upper(): value.hex().upper() for key, value in rows_of(target).items()}
+    assert rows == stored.pairs("third")
+
+
+def test_a_chain_is_built_on_and_merged(stored: Stored, chain: Path) -> None:
+    done = stored.backup(chain, "last", "last", "--incremental", "--resolve-locks")
+    assert (done.code, done.document["base"]) == (0, "third"), done.stderr
+    assert done.document["ranges"]["done"] == done.document["ranges"]["total"]
+    assert scanned(chain, "last") == stored.pairs("last")
+    merged = bkctl("merge", "--name", "merged", "--storage", chain, "--json", "--jobs", 1)
+    assert merged.code == 0, merged.stderr
+    assert merged.document["merged_from"] == list(ENDS)
+    assert scanned(chain, "merged") == stored.pairs("last")
+
+
+def test_a_chain_is_copied_and_kept_by_prune(stored: Stored, tmp_path: Path) -> None:
+    chain, copied = stored.folder / "chain", tmp_path / "copied"
+    assert bkctl("copy", chain, copied).code == 0
+    assert scanned(copied, "third") == stored.pairs("third")
+    pruned = bkctl("prune", "--keep-last", 1, "--storage", copied, "--dry-run", "--json")
+    found = {each["name"]: each["action"] for each in pruned.document["backups"]}
+    assert found == dict.fromkeys(ENDS[:3], "keep")
+
+
+def test_an_encrypted_chain_is_read_and_built_on(stored: Stored, tmp_path: Path) -> None:
+    chain = shutil.copytree(stored.folder / "encrypted", tmp_path / "chain")
+    assert bkctl("verify", "--all", "--level", "deep", "--storage", chain, *CIPHER).code == 0
+    assert scanned(chain, "second", *CIPHER) == stored.pairs("second")
+    done = stored.backup(chain, "third", "third", "--incremental", *CIPHER)
+    assert (done.code, done.document["base"]) == (0, "second"), done.stderr
+    assert scanned(chain, "third", *CIPHER) == stored.pairs("third")
+
+
+def test_pairs_of_a_raw_store_are_read_and_built_on(stored: Stored, tmp_path: Path) -> None:
+    pairs = shutil.copytree(stored.folder / "pairs", tmp_path / "pairs")
+    backups = [path.name for path in sorted(pairs.iterdir())]
+    assert bkctl("verify", "--all", "--level", "deep", "--storage", pairs).code == 0
+    for name in backups:
+        assert scanned(pairs, name) == stored.pairs(name, "raw")
+    done = stored.backup(pairs, "third", "third", "--raw", "--incremental")
+    assert (done.code, done.document["base"]) == (0, backups[-1]), done.stderr
+    assert scanned(pairs, "third") == stored.pairs("second", "raw")
+
+
+def test_keys_that_the_map_did_not_have_are_missed_and_taken_in_full(
+    stored: Stored, tmp_path: Path
+) -> None:
+    check_gap(stored, shutil.copytree(stored.folder / "gaps", tmp_path / "gaps"), "second")
+
+
+@pytest.mark.parametrize("stored", ["22f579b", "a50a00a", "3d9e572"], indirect=True)
+def test_keys_that_were_led_elsewhere_are_missed_and_taken_in_full(
+    stored: Stored, tmp_path: Path
+) -> None:
+    check_gap(stored, shutil.copytree(stored.folder / "elsewhere", tmp_path / "gaps"), "third")
+
+
+def check_gap(stored: Stored, repository: Path, following: str) -> None:
+    """The newest backup tells that it lacks the region GAP, and the `following` one has it."""
+    newest = ENDS[ENDS.index(following) - 1]
+    start, end = (row_key(101, number(row)).hex().upper() for row in (8, 16))
+    pairs = stored.pairs(newest).items()
+    assert scanned(repository, newest) == {k: v for k, v in pairs if not start <= k < end}
+    asked = bkctl("scan", "--start-key", start, "--end-key", end, "--storage", repository, "--json")
+    assert (asked.code, asked.document["pairs"]) == (3, [])
+    done = stored.backup(repository, following, following, "--incremental")
+    assert done.code == 0, done.stderr
+    assert scanned(repository, following) == stored.pairs(following)

@@ -1,0 +1,48 @@
+"""What was taken from a minority of voters: no base of a chain, and never mixed with the rest."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.fleet.test_real import figures
+from tests.support.console import bkctl
+from tests.system.real_tikv.conftest import Unpacked
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
+
+# Before the cluster's last writes, and before its locks.
+END = 470684891700000000
+
+
+def back_up(stores: list[Path], repository: Path, *given: object) -> tuple[int, str, str]:
+    command = ["backup", "--json", "--progress", "none", "--region-map", "store"]
+    dbs = [word for store in stores for word in ("--db", store)]
+    done = bkctl(*command, *dbs, "--storage", repository, *given)
+    return done.code, done.stdout, done.stderr
+
+
+def test_what_a_minority_may_lack_is_never_told_to_be_there(
+    unpacked: Unpacked, tmp_path: Path
+) -> None:
+    stores, repository = unpacked("dead3"), tmp_path / "repository"
+    first = ("--name", "a", "--end-ts", END)
+    assert back_up(stores[2:], repository, *first)[0] == 3
+    assert back_up(stores[2:], repository, *first, "--resume", "--allow-minority")[0] == 2
+    code, out, _ = back_up(
+        stores[2:], repository, "--name", "b", "--end-ts", END, "--allow-minority"
+    )
+    assert (code, len(json.loads(out)["minority"])) == (7, 5)
+    # What follows is compared with it, so that nothing it lacks stays hidden, and is no better.
+    again = ("--incremental", "--end-ts", END + 1, "--name", "c", "--allow-minority")
+    code, out, err = back_up(stores[2:], repository, *again)
+    following = json.loads(out)
+    assert (code, following["base"], following["complete_through"]) == (7, "b", 0), err
+    assert all(each["compared"] for each in following["covered"])
+    merged = bkctl("merge", "--storage", repository, "--json", "--progress", "none").document
+    assert merged["complete_through"] == 0
+    full = ("--end-ts", END + 1, "--allow-minority")
+    code, out, err = back_up(stores[2:], tmp_path / "other", *full)
+    assert (code, figures(merged)) == (7, figures(json.loads(out))), err

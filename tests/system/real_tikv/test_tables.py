@@ -1,0 +1,104 @@
+"""Tables of a real TiDB: their CREATE statements are its own, and so are values in their rows."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+import zstandard
+from msgspec.structs import replace
+
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.url import open_storage, parse_storage
+from bkctl.tidb.rewrite.rewrite_rows import RowIds
+from bkctl.tidb.schema.ddl import create_statement, quoted
+from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.table_info import PRIMARY, Column, Table, read_model
+from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.values.encode_default import stored_default
+from tests.support.console import bkctl
+from tests.support.inline_execution import inline
+from tests.support.real_stores import require_real
+from tests.system.real_tikv.conftest import Unpacked
+
+pytestmark = pytest.mark.thorough
+
+BIT, VARBINARY, BLOB, BINARY = 16, 15, 252, 254
+EMPTY_ROWS = {0x80: b"\x80\0\0\0\0\0", 0x08: b"\0"}
+
+
+class Real(NamedTuple):
+    """What SQL said of each table, its TableInfo, and its stored rows."""
+
+    said: dict[str, Any]
+    tables: dict[str, Table]
+    rows: dict[str, list[bytes]]
+
+
+@pytest.fixture(scope="module")
+def real(unpacked: Unpacked, tmp_path_factory: pytest.TempPathFactory) -> Real:
+    folder = tmp_path_factory.mktemp("real")
+    packed = (require_real("tidb") / "tables.json.zst").read_bytes()
+    said = json.loads(zstandard.ZstdDecompressor().stream_reader(packed).read())["moments"][-1]
+    (store,) = unpacked("tidb")
+    command = ["backup", "--db", store, "--region-map", "store", "--resolve-locks"]
+    with inline():
+        taken = bkctl(*command, "--storage", folder / "backups", "--progress", "none")
+    assert taken.code == 0, taken.stderr
+    tables: dict[str, Table] = {}
+    rows: dict[str, list[bytes]] = {}
+    with open_storage(parse_storage(str(folder / "backups"))) as storage:
+        reader = open_chain(storage)
+        schemas = SchemaReader(reader.pairs)
+        schemas.read_counters()
+        for info in schemas.all_tables():
+            if (name := f"{info.database.name}.{info.name}") in said["tables"]:
+                tables[name] = read_model(schemas.as_br_has_it(info), name)
+                part = TablePart(info.id)
+                rows[name] = [row for _, row in reader.pairs(part.prefix, part.end)]
+    return Real(said["tables"], tables, rows)
+
+
+def test_tables_are_created_as_tidb_shows_them(real: Real) -> None:
+    assert len(real.tables) > 12
+    for name, table in real.tables.items():
+        if table.sequence is None:
+            ours = create_statement(table, quoted(table.name.text))
+            assert simplified(ours) == simplified(real.said[name]["create"])
+
+
+def simplified(statement: str) -> str:
+    """Without what says the same in other words, and without counters, which tables may lack."""
+    statement = re.sub(r"CHARACTER SET utf8mb4 (?=COLLATE)| AUTO_INCREMENT=\d+", "", statement)
+    statement = re.sub(r"/\*T! (DEFINER=\S+) \*/", r"\1", statement)
+    statement = statement.replace("`root`@`%`", "`root`@`127.0.0.1`")
+    return re.sub(r"\s+", "", statement).replace("VALUESLESSTHAN(MAXVALUE)", "").lower()
+
+
+@pytest.mark.parametrize("name", ["shop.every_type", "shop.old_rows", "shop.many"])
+def test_values_are_written_as_tidb_writes_them(real: Real, name: str) -> None:
+    """Each value, taken for the default of its column, gives the bytes that are in the row."""
+    table, compared = real.tables[name], 0
+    for row, said in zip(real.rows[name][:200], real.said[name]["rows"][:200], strict=True):
+        for column, value in zip(table.columns, said, strict=True):
+            if value is None or column.has(PRIMARY):
+                continue
+            for with_default in as_default(column, value):
+                alone = RowIds({column.id: 1}, {}).renumber(row)
+                made = RowIds({}, {1: stored_default(with_default)}).renumber(EMPTY_ROWS[row[0]])
+                assert made == alone, (column.name.text, value)
+                compared += 1
+    assert compared > 500
+
+
+def as_default(column: Column, value: Any) -> Iterator[Column]:
+    """The column with a value as its default; nothing for those that can have none."""
+    if column.type.kind == BIT:
+        encoded = base64.b64encode(bytes.fromhex(value["hex"])).decode()
+        yield replace(column, origin_default_bit=encoded)
+    elif not isinstance(value, dict):
+        yield replace(column, origin_default=value)

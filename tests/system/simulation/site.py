@@ -1,0 +1,116 @@
+"""What an operator has: repositories, a clock, a command line; and what backups ought to say."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.support.console import Outcome, bkctl
+from tests.system.simulation.clock import Clock
+from tests.system.simulation.truth import Answers
+
+CRYPTER = ("--crypter.method", "aes256-ctr", "--crypter.key")
+
+
+class WrongError(Exception):
+    """bkctl answered with something else than the cluster, or would not answer without a reason."""
+
+    def __init__(self, kind: str, what: str) -> None:
+        super().__init__(f"{kind}: {what}")
+        self.kind = kind
+
+
+@dataclass
+class Published:
+    """A backup: what it may answer, and which keys it may say it does not know."""
+
+    name: str
+    end_ts: int
+    taken_ts: int
+    answers: Answers
+    gaps: frozenset[bytes] = frozenset()
+    crypter: tuple[str, ...] = ()
+    is_lacking: bool = False
+    """Whether it could not know all there was to know, and may say so."""
+
+    @property
+    def as_of(self) -> int:
+        """Up to when it can know anything."""
+        return min(self.end_ts, self.taken_ts)
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.gaps and not self.is_lacking
+
+
+@dataclass
+class Unfinished:
+    """A backup that can be taken up again, and what was true while it ran.
+
+    `others` are the backups that there were.
+    """
+
+    options: tuple[object, ...]
+    answers: Answers
+    gaps: frozenset[bytes]
+    crypter: tuple[str, ...]
+    others: set[str]
+
+
+@dataclass
+class Site(ABC):
+    """What nights and what is between them go by; `told` is what happened, for people."""
+
+    folder: Path
+    told: list[str] = field(default_factory=list)
+    clock: Clock = field(default_factory=Clock)
+    published: dict[Path, dict[str, Published]] = field(default_factory=dict)
+    pinned: set[str] = field(default_factory=set)
+    crypter: tuple[str, ...] = ()
+    unfinished: Unfinished | None = None
+    orphans: set[Path] = field(default_factory=set)
+    """Repositories with an increment whose base never was there."""
+    nights: int = 0
+    asks_late: bool = False
+    """Whether backups are asked for what they have at the end of the life only."""
+
+    def __post_init__(self) -> None:
+        self.repository = self.folder / "repo"
+
+    def close(self) -> None:  # noqa: B027 - only some kinds of life hold a store open
+        """Let go of what is open."""
+
+    @abstractmethod
+    def commit_times(self) -> set[int]:
+        """Return the commit timestamps of all versions that the store has or had."""
+
+    def recency(self, own: Published) -> tuple[int, int]:
+        """Order backups by the last commit that they contain, then by the store's state.
+
+        The clock does not count: a backup that was taken later saw a later state of the store.
+        """
+        return max((ts for ts in self.commit_times() if ts <= own.as_of), default=0), own.taken_ts
+
+    def is_as_new(self, own: Published, other: Published) -> bool:
+        """Return whether `own` may take the place of `other`."""
+        return own.as_of >= other.as_of or self.recency(own) >= self.recency(other)
+
+    def say(self, what: str) -> None:
+        seconds = self.clock.ms // 1000
+        day, hour, minute = seconds // 86400 % 1000, seconds // 3600 % 24, seconds // 60 % 60
+        self.told.append(f"{day}d{hour:02}h{minute:02} {what}")
+
+    @property
+    def here(self) -> dict[str, Published]:
+        """The backups in the repository that nights go to."""
+        return self.published.setdefault(self.repository, {})
+
+    def bkctl(self, *args: object, wrong_by: int = 0) -> Outcome:
+        """Run a command now, or when its machine's clock says it is."""
+        shown = " ".join(str(arg).replace(str(self.folder), ".") for arg in args)
+        with self.clock.shown(wrong_by):
+            outcome = bkctl(*args)
+        clock = f" (clock wrong by {wrong_by / 60000:+.0f} min)" if wrong_by else ""
+        self.say(f"bkctl {shown}{clock}: {outcome.code} {outcome.stderr.strip()[:400]}")
+        return outcome
