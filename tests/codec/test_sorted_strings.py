@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.sorted_strings import common_with_previous, search, stable_order
 from bkctl.codec.strings import ByteStrings
-from tests.sst.test_columns import prefix
+from tests.sst.read.test_batch_decoder import prefix
 from tests.support.soak import rounds
 
 # Zeros at their ends, and bytes that are negative where they are taken for signed ones.
