@@ -12,7 +12,7 @@ import pytest
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS, WAITING_SECONDS
 from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.process.worker import WorkerTarget
-from tests.pool import jobs
+from tests.process import jobs
 
 MakePool = Callable[[WorkerTarget], WorkerPool]
 
