@@ -12,8 +12,8 @@ from tests.export.exported import export, tables_at, tables_in
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
 from tests.tidb.made import MadeTidb, number, row_key
+from tests.tidb.schema.test_meta_reader_histories import Life
 from tests.tidb.stores import START_TS
-from tests.tidb.test_rounds import Life
 
 pytestmark = pytest.mark.thorough
 

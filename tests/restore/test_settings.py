@@ -15,8 +15,8 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
 from tests.tidb.made import PUBLIC, MadeTidb, meta_key, name_of, partitioned
+from tests.tidb.settings.test_table_attributes import job
 from tests.tidb.stores import opened
-from tests.tidb.test_table_attributes import job
 
 pytestmark = pytest.mark.usefixtures("at_once")
 
