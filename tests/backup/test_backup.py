@@ -292,7 +292,7 @@ def test_timestamps_the_wrong_way_round_are_refused(tmp_path: Path) -> None:
 
 
 def test_the_source_is_left_as_it_was(tmp_path: Path) -> None:
-    from tests.store.test_source import listing
+    from tests.store.test_open_store import listing
 
     store = copy("mvcc-long", tmp_path)
     before = listing(store)

@@ -16,10 +16,10 @@ from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.store.format.manifest import read_manifest
 from examples.tikv_store import TikvStore
 from tests.backup.layered import LayeredStore
+from tests.store.titan.titan_store import TitanStore
 from tests.support.soak import rounds
 from tests.support.take_backup import Quiet, backup, request
 from tests.tidb.stores import pairs_of
-from tests.titan.titan_store import TitanStore
 
 END_TS = 1500
 

@@ -13,7 +13,7 @@ import pytest
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.ui.terminal.output import exact
 from examples.tikv_store import TikvStore
-from tests.store.test_source import largest_sst, listing
+from tests.store.test_open_store import largest_sst, listing
 from tests.support.console import Outcome, bkctl
 from tests.support.oracles import read_oracle, require_shared
 

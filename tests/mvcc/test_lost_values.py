@@ -12,7 +12,7 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView
-from tests.titan.titan_store import TitanStore
+from tests.store.titan.titan_store import TitanStore
 
 
 def key(number: int) -> bytes:

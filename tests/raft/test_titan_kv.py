@@ -11,7 +11,7 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView
-from tests.titan.titan_store import TitanStore
+from tests.store.titan.titan_store import TitanStore
 
 
 @pytest.mark.parametrize("flush", [True, False])

@@ -19,7 +19,7 @@ from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.process.folders import remove_leftovers
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
-from tests.store.test_manifest import make_store, manifest_of
+from tests.store.format.test_manifest import make_store, manifest_of
 
 WRITER = """
 import sys
@@ -240,7 +240,7 @@ def read_as_another_user(folder: Path) -> None:
         "import ctypes, multiprocessing.popen_fork, os\n"
         "from pathlib import Path\n"
         "from bkctl.store.open_store import Source, SourceOptions\n"
-        "from tests.store.test_source import count\n"
+        "from tests.store.test_open_store import count\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         # A program that the user starts is dumpable; one that became the user is not.
         "ctypes.CDLL(None).prctl(4, 1)\n"
@@ -257,7 +257,7 @@ def test_a_read_only_mount(tmp_path: Path) -> None:
     code = (
         "from pathlib import Path\n"
         "from bkctl.store.open_store import Source, SourceOptions\n"
-        "from tests.store.test_source import count\n"
+        "from tests.store.test_open_store import count\n"
         f"with Source(SourceOptions(Path({str(store)!r}))) as s:\n"
         "    print(count(s))\n"
     )

@@ -18,7 +18,16 @@ from bkctl.store.titan.blob_index import BlobIndexes
 from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.stored import StoredValues
 from tests.sst.table_builder import BytesReader
-from tests.titan.blob_writer import LZ4, NONE, SNAPPY, ZSTD, BlobFileWriter, crc, index, varint
+from tests.store.titan.blob_writer import (
+    LZ4,
+    NONE,
+    SNAPPY,
+    ZSTD,
+    BlobFileWriter,
+    crc,
+    index,
+    varint,
+)
 
 PAIRS = [(b"k%03d" % i, b"%d" % i * (i * 5 % 700)) for i in range(90)]
 FORMS = [

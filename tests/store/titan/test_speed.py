@@ -18,9 +18,9 @@ from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView
 from examples.tikv_store import TikvStore
+from tests.store.titan.blob_writer import LZ4
+from tests.store.titan.titan_store import TitanStore
 from tests.support.soak import IS_SOAK, rounds
-from tests.titan.blob_writer import LZ4
-from tests.titan.titan_store import TitanStore
 
 # One worker makes the stores for both.
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("blob-files")]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from bkctl.codec.strings import ByteStrings
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.db.database import Database
-from tests.store.test_column_scan import Store, by_rocksdb, delete_a_range, opened
+from tests.store.scan.test_batch_scan import Store, by_rocksdb, delete_a_range, opened
 from tests.support.soak import rounds
 
 keys = st.integers(0, 60).map(lambda n: b"row%04d" % n) | st.text(

@@ -15,7 +15,7 @@ from bkctl.store.db.database import Database
 from bkctl.store.scan import record_scan as row_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.record_scan import RowScan
-from tests.store.test_column_scan import (
+from tests.store.scan.test_batch_scan import (
     Pairs,
     Store,
     add_a_wide_column,

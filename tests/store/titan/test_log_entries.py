@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bkctl.errors import CorruptionError
 from bkctl.store.titan.log_entries import with_marked_indexes
-from tests.titan.blob_writer import index, string, varint
+from tests.store.titan.blob_writer import index, string, varint
 
 HEAD = bytes(8) + (5).to_bytes(4, "little")
 strings = st.binary(max_size=200).map(string)

@@ -16,7 +16,7 @@ import rocksdict
 
 from examples import tikv_store
 from examples.tikv_store import TikvStore
-from tests.titan.blob_writer import BlobFileWriter, deleted, log, masked, next_file
+from tests.store.titan.blob_writer import BlobFileWriter, deleted, log, masked, next_file
 
 MANIFEST = "MANIFEST-000001"
 BLOB_INDEX, FAMILY_BLOB_INDEX = 0x11, 0x10

@@ -21,7 +21,7 @@ from tests.store.encrypted import (
     read,
     records_of,
 )
-from tests.store.test_source import listing
+from tests.store.test_open_store import listing
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.usefixtures("shared_memory")

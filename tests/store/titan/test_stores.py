@@ -32,12 +32,12 @@ from bkctl.store.snapshot import open_file_set as pins
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.titan import blobs
 from tests.mvcc.test_scan import scan
+from tests.store.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
+from tests.store.titan.titan_store import MANIFEST, TitanStore
 from tests.support.backup_model import History
 from tests.support.console import bkctl
 from tests.support.histories import histories
 from tests.support.soak import rounds
-from tests.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
-from tests.titan.titan_store import MANIFEST, TitanStore
 
 DICTIONARY = b"".join(b"%05d" % i for i in range(300))
 FORMS: tuple[dict[str, object], ...] = (

@@ -9,7 +9,7 @@ import pytest
 from bkctl.codec.log import TornTailError, blocks_of
 from bkctl.errors import CorruptionError
 from bkctl.store.titan.manifest import BlobFileMeta, read_titan_manifest
-from tests.titan.blob_writer import deleted, log, next_file, string, varint
+from tests.store.titan.blob_writer import deleted, log, next_file, string, varint
 
 PATH = Path("titandb/MANIFEST-000001")
 
