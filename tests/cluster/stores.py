@@ -27,7 +27,7 @@ from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from tests.cluster.machine import Replica, Store
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.writer import Batch, FileWriter
 
 FAMILIES = ("default", "lock", "write", "raft")
 CLUSTER_ID = 7

@@ -10,8 +10,8 @@ import pytest
 from bkctl.codec.memcomparable import decode
 from tests.cluster.commands import Peer, Split
 from tests.cluster.stores import Left, elect, write_rocksdb
-from tests.cluster.test_election import BEHIND, VOTERS, left_of, promote, region_of
-from tests.cluster.test_simulated import play
+from tests.cluster.test_replica_selection import BEHIND, VOTERS, left_of, promote, region_of
+from tests.cluster.test_replica_selection_simulated import play
 from tests.cluster.writes import KEYS
 from tests.support.console import Outcome, bkctl
 from tests.support.real_stores import unpack

@@ -21,7 +21,7 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
 from tests.cluster.judge import Taken, judge
 from tests.cluster.stores import Led, Left, elect
-from tests.cluster.test_simulated import play
+from tests.cluster.test_replica_selection_simulated import play
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough

@@ -21,7 +21,7 @@ from bkctl.regions.region_map import whole_key_space
 from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.cluster.test_choice import replica_status
+from tests.cluster.test_replica_choice import replica_status
 from tests.support.console import bkctl
 from tests.support.take_backup import files_of
 from tests.system.compatibility.make import CIPHER

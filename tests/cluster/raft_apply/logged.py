@@ -13,7 +13,7 @@ from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
-from tests.raft.apply_model import Command, Peer, Region, encode
+from tests.cluster.raft_apply.apply_model import Command, Peer, Region, encode
 
 
 class DictKv:

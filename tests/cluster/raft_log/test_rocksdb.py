@@ -13,8 +13,8 @@ from bkctl.cluster.raft_log.log import RaftLog, StoreKey
 from bkctl.cluster.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import locate
-from tests.raft.logs import data, indexes, state
-from tests.raft.writer import entry
+from tests.cluster.raft_log.logs import data, indexes, state
+from tests.cluster.raft_log.writer import entry
 
 
 def number(value: int) -> bytes:
@@ -96,7 +96,7 @@ WRITER = """
 import sys
 sys.path[:0] = [{root!r}]
 from rocksdict import Options, Rdict
-from tests.raft.test_rocksdb import records
+from tests.cluster.raft_log.test_rocksdb import records
 options = Options(raw_mode=True)
 options.create_if_missing(True)
 db = Rdict({path!r}, options)
@@ -110,7 +110,7 @@ sys.stdin.read()
 @pytest.mark.thorough
 def test_entries_in_the_write_ahead_log_of_a_killed_store_count(tmp_path: Path) -> None:
     path = tmp_path / "raft"
-    root = str(Path(__file__).resolve().parents[2])
+    root = str(Path(__file__).resolve().parents[3])
     code = WRITER.format(root=root, path=str(path))
     with subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
-from tests.raft.live_writer import REGIONS
-from tests.raft.logs import indexes
+from tests.cluster.raft_log.live_writer import REGIONS
+from tests.cluster.raft_log.logs import indexes
 
 pytestmark = pytest.mark.thorough
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 READS = 15
 
 
@@ -23,7 +23,7 @@ READS = 15
 def live_log(tmp_path: Path) -> Iterator[Path]:
     folder = tmp_path / "live"
     folder.mkdir()
-    command = [sys.executable, "-m", "tests.raft.live_writer", str(folder)]
+    command = [sys.executable, "-m", "tests.cluster.raft_log.live_writer", str(folder)]
     with subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:

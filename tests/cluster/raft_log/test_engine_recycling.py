@@ -10,8 +10,8 @@ import pytest
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.cluster.raft_log.log_file import PlainFile
 from bkctl.errors import CorruptionError, SourceError
-from tests.raft.logs import add, indexes, make_log
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.logs import add, indexes, make_log
+from tests.cluster.raft_log.writer import Batch, FileWriter
 
 
 def recycle(folder: Path, old: int, new: int) -> None:

@@ -19,7 +19,7 @@ from bkctl.regions.region_map import RegionMap, Skipped, whole_key_space
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_simulated import play
+from tests.cluster.test_replica_selection_simulated import play
 from tests.support.console import Outcome, bkctl
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some

@@ -17,11 +17,11 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import SourceOptions
-from tests.raft.apply_local import open_kv
-from tests.raft.apply_model import Command, Region, encode
-from tests.raft.logged import admin, merging, peers, put, region
-from tests.raft.test_apply_model import read
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_apply.apply_local import open_kv
+from tests.cluster.raft_apply.apply_model import Command, Region, encode
+from tests.cluster.raft_apply.logged import admin, merging, peers, put, region
+from tests.cluster.raft_apply.test_apply_model import read
+from tests.cluster.raft_log.writer import Batch, FileWriter
 from tests.support.console import bkctl
 
 UUID = str(uuid.UUID(int=7))

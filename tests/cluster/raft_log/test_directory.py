@@ -12,7 +12,7 @@ import pytest
 from bkctl.cluster.raft_log.directory import LogFiles
 from bkctl.cluster.raft_log.log_file import FileId, PlainFile, Queue, parse_name
 from bkctl.errors import CorruptionError, SourceError
-from tests.raft.writer import FileWriter
+from tests.cluster.raft_log.writer import FileWriter
 
 
 def make(folder: Path, *numbers: int, suffix: str = "raftlog") -> None:

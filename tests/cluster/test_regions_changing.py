@@ -19,7 +19,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb
-from tests.cluster.test_election import BEHIND, VOTERS, left_of, region_of
+from tests.cluster.test_replica_selection import BEHIND, VOTERS, left_of, region_of
 from tests.cluster.writes import KEYS
 from tests.regions.fake_pd import FakePd, answering, fake_pd
 from tests.support.console import Outcome, bkctl

@@ -10,9 +10,9 @@ import pytest
 
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine
 from bkctl.errors import BkctlError
-from tests.raft.plain import files
-from tests.raft.simulator import Simulator
-from tests.raft.writer import Batch, FileWriter, varint
+from tests.cluster.raft_log.reference_reader import files
+from tests.cluster.raft_log.simulator import Simulator
+from tests.cluster.raft_log.writer import Batch, FileWriter, varint
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough

@@ -10,7 +10,7 @@ from bkctl.cluster.raft_apply import unapplied
 from bkctl.codec.memcomparable import encode as encode_key
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.mvcc.format.keys import encode_ts
-from tests.raft.logged import Logged, admin, region
+from tests.cluster.raft_apply.logged import Logged, admin, region
 from tests.support.handmade_backups import write_record
 
 KEY = encode_key(b"row")

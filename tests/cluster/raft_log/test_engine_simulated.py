@@ -12,8 +12,8 @@ from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
 from bkctl.cluster.raft_log.region_index import RegionTable, place_of
 from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.plain import Region, State, files, read_log
-from tests.raft.simulator import KEYS, Simulator
+from tests.cluster.raft_log.reference_reader import Region, State, files, read_log
+from tests.cluster.raft_log.simulator import KEYS, Simulator
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough

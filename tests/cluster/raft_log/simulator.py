@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
+from tests.cluster.raft_log.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
 
 REGIONS = (1, 2, 7, 300, 1 << 40)
 KEYS = (b"R", b"\x03" + bytes(8), b"k" * 200)

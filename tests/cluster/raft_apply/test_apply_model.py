@@ -15,9 +15,9 @@ from bkctl.cluster.replayed_store import RaftSource
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import SourceOptions
-from tests.raft.apply_cluster import Cluster
-from tests.raft.apply_local import STATES, Local, open_kv
-from tests.raft.apply_model import FAMILIES, OWN, Region, Store
+from tests.cluster.raft_apply.apply_cluster import Cluster
+from tests.cluster.raft_apply.apply_local import STATES, Local, open_kv
+from tests.cluster.raft_apply.apply_model import FAMILIES, OWN, Region, Store
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough

@@ -8,7 +8,7 @@ import random
 from typing import Any
 from uuid import UUID
 
-from tests.raft.apply_model import (
+from tests.cluster.raft_apply.apply_model import (
     DEMOTING,
     FAMILIES,
     INCOMING,

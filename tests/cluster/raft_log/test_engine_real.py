@@ -18,8 +18,8 @@ from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.snapshot.wal_replay import flush_logs
-from tests.raft.plain import read_log
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.reference_reader import read_log
+from tests.cluster.raft_log.writer import Batch, FileWriter
 from tests.support.real_stores import unpack
 from tests.support.soak import some
 from tests.system.real_tikv.conftest import Unpacked

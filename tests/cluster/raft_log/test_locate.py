@@ -9,9 +9,9 @@ import pytest
 from bkctl.cluster.raft_apply.apply_process import pin_raft_log
 from bkctl.cluster.raft_log.locate import EnginePlace, RocksPlace, find_raft_log
 from bkctl.errors import SourceError
-from tests.raft.logs import indexes, make_log
-from tests.raft.test_rocksdb import records, write
-from tests.raft.writer import FileWriter
+from tests.cluster.raft_log.logs import indexes, make_log
+from tests.cluster.raft_log.test_rocksdb import records, write
+from tests.cluster.raft_log.writer import FileWriter
 
 OLD = "/var/lib/old"
 

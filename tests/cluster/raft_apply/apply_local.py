@@ -14,17 +14,17 @@ from typing import Any
 from rocksdict import Options, Rdict, SstFileWriter
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.apply_cluster import Cluster, Logged, key_of
-from tests.raft.apply_model import (
+from tests.cluster.raft_apply.apply_cluster import Cluster, Logged, key_of
+from tests.cluster.raft_apply.apply_model import (
     OWN,
     Command,
     Region,
     Store,
     encode,
 )
-from tests.raft.test_rocksdb import entry_key, state_key
-from tests.raft.test_rocksdb import write as write_rocksdb
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.test_rocksdb import entry_key, state_key
+from tests.cluster.raft_log.test_rocksdb import write as write_rocksdb
+from tests.cluster.raft_log.writer import Batch, FileWriter
 
 STATES = {"Normal": 0, "Applying": 1, "Tombstone": 2, "Merging": 3, "Unavailable": 4}
 

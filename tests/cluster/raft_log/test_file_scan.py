@@ -14,7 +14,7 @@ from bkctl.cluster.raft_log import file_scan as walk
 from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log_file import LogFile, PlainFile, parse_name
 from bkctl.errors import CorruptionError
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.writer import Batch, FileWriter
 
 HEADER_V1, HEADER_V2 = 61, 69
 

@@ -13,8 +13,8 @@ from bkctl.cluster.raft_log.log import StoreKey
 from bkctl.cluster.raft_log.log_file import PlainFile
 from bkctl.codec.proto import eraftpb_pb2
 from bkctl.errors import CorruptionError, StorageError
-from tests.raft.logs import add, indexes, make_log, state
-from tests.raft.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
+from tests.cluster.raft_log.logs import add, indexes, make_log, state
+from tests.cluster.raft_log.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry
 
 
 @pytest.mark.parametrize("copied", [False, True])

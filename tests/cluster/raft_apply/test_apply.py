@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.apply_model import Peer, Region, encode
-from tests.raft.logged import Logged, admin, merging, peers, put, region
+from tests.cluster.raft_apply.apply_model import Peer, Region, encode
+from tests.cluster.raft_apply.logged import Logged, admin, merging, peers, put, region
 
 MAX = (1 << 64) - 1
 DEPTH = 3000

@@ -1,6 +1,6 @@
 """Writes to a store as TiKV does, until its standard input ends: the raft log first, synced.
 
-    python -m tests.raft.live_store FOLDER
+    python -m tests.cluster.raft_apply.live_store FOLDER
 
 One region with one replica. Entry 6 commits row 0 at timestamp 10, and so on: the kv store gets
 them up to hundreds of entries later. What it has applied is compacted, and the log's files are
@@ -20,10 +20,10 @@ from rocksdict import WriteBatch
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.format.keys import versioned_key
-from tests.raft.apply_local import open_kv
-from tests.raft.apply_model import Peer, Region, encode
-from tests.raft.live_writer import LiveWriter
-from tests.raft.writer import Batch
+from tests.cluster.raft_apply.apply_local import open_kv
+from tests.cluster.raft_apply.apply_model import Peer, Region, encode
+from tests.cluster.raft_log.live_writer import LiveWriter
+from tests.cluster.raft_log.writer import Batch
 
 FIRST = 6
 _STATE, _APPLY = b"\x01\x03" + bytes(7) + b"\x01\x01", b"\x01\x02" + bytes(7) + b"\x01\x03"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from bkctl.cluster.raft_log.log import RaftLog
 from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.writer import Batch, FileWriter, entry
+from tests.cluster.raft_log.writer import Batch, FileWriter, entry
 
 
 def state(last_index: int) -> bytes:

@@ -24,7 +24,7 @@ from bkctl.cluster.raft_log.batch import (
     read_spans,
 )
 from bkctl.errors import CorruptionError
-from tests.raft.writer import Batch, varint
+from tests.cluster.raft_log.writer import Batch, varint
 
 # Two entries of region 300, "ab" and "c", from index 7 on; region 5 is compacted up to 9.
 ITEMS = bytes.fromhex("02 ac02 01 02 07 02 03  05 02 02 09")

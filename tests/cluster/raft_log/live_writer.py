@@ -1,6 +1,6 @@
 """Writes a raft log as raft-engine does, as fast as it can, until its standard input ends.
 
-    python -m tests.raft.live_writer FOLDER
+    python -m tests.cluster.raft_log.live_writer FOLDER
 
 Three regions get entries in each batch, which is synced. Files are begun at 64 KiB, with space set
 aside; once all in them is compacted they are kept for a while, and then written over, the
@@ -15,8 +15,8 @@ import sys
 from collections import deque
 from pathlib import Path
 
-from tests.raft.logs import add
-from tests.raft.writer import Batch, FileWriter
+from tests.cluster.raft_log.logs import add
+from tests.cluster.raft_log.writer import Batch, FileWriter
 
 REGIONS = (1, 2, 3)
 _FILE_SIZE = 64 << 10

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.raft.live_store import FIRST
+from tests.cluster.raft_apply.live_store import FIRST
 from tests.support.console import bkctl
 from tests.support.oracles import ROOT
 from tests.support.soak import rounds
@@ -22,7 +22,7 @@ ROUNDS = rounds(2, soak=15)
 def test_what_was_acknowledged_before_a_backup_is_in_it(tmp_path: Path) -> None:
     store = tmp_path / "store"
     writer = subprocess.Popen(
-        [sys.executable, "-m", "tests.raft.live_store", str(store)],
+        [sys.executable, "-m", "tests.cluster.raft_apply.live_store", str(store)],
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -1,7 +1,0 @@
-"""What these tests share."""
-
-from __future__ import annotations
-
-from tests.support.inline_execution import at_once
-
-__all__ = ["at_once"]
