@@ -31,7 +31,7 @@ from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.snapshot import open_file_set as pins
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.titan import blobs
-from tests.mvcc.test_scan import scan
+from tests.mvcc.scan.test_snapshot_scan import scan
 from tests.store.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
 from tests.store.titan.titan_store import MANIFEST, TitanStore
 from tests.support.backup_model import History
