@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.local import LocalStorage
+from tests.repository.locking.test_lock import elsewhere
 from tests.repository.repositories import claim, publish
-from tests.repository.test_lock import elsewhere
-from tests.repository.test_retention import ts
+from tests.repository.retention.test_policy import ts
 from tests.support.console import bkctl
 
 

@@ -14,7 +14,7 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.locking.lock import of_store
 from bkctl.repository.locking.owner import Holder, this_process
 from bkctl.storage.local import LocalStorage
-from tests.repository.test_catalog import report
+from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
 

@@ -21,8 +21,8 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
 from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.storage.local import LocalStorage
+from tests.repository.catalog.test_listing import report
 from tests.repository.repositories import CONTENT, claim, save
-from tests.repository.test_catalog import report
 from tests.support.console import bkctl
 
 HOSTILE = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>&amp;\x1b[2J\u202e"

@@ -12,7 +12,7 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.storage.local import LocalStorage
 from examples.make_store import MID_TS
 from tests.conftest import SampleStore
-from tests.repository.test_catalog import report
+from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
 

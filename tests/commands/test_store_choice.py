@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import publish
-from tests.repository.test_retention import ts
+from tests.repository.retention.test_policy import ts
 from tests.support.console import bkctl
 
 

@@ -27,8 +27,8 @@ from bkctl.repository.locking.lock import (
 from bkctl.repository.locking.owner import Holder, Life, this_process
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
-from tests.repository.interleavings import Explorer
-from tests.repository.test_lock import dead_here, elsewhere
+from tests.repository.locking.interleavings import Explorer
+from tests.repository.locking.test_lock import dead_here, elsewhere
 from tests.storage.servers import Clock
 from tests.support.soak import some
 

@@ -13,7 +13,7 @@ from bkctl.repository.retention.delete import plan_deletion
 from bkctl.repository.retention.prune import PrunePlan, carry_out
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
-from tests.repository.test_retention import ts
+from tests.repository.retention.test_policy import ts
 
 
 @pytest.fixture

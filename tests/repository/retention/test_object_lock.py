@@ -18,7 +18,7 @@ from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, carry_out
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import claim, publish, save
-from tests.repository.test_retention import ts
+from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import CLOUDS, Endpoints
 from tests.storage.keeping import keeping
 

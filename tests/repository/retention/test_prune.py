@@ -22,7 +22,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import CONTENT, claim, publish, save
-from tests.repository.test_retention import ts
+from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.support.soak import rounds
 

@@ -21,7 +21,7 @@ from bkctl.repository.backupmeta.meta import (
 )
 from bkctl.repository.backupmeta.stream_parser import MAX_INDEX_DEPTH
 
-REAL = Path(__file__).parents[3] / "shared" / "br-raw-v5.2.1" / "backupmeta"
+REAL = Path(__file__).parents[4] / "shared" / "br-raw-v5.2.1" / "backupmeta"
 
 U64 = st.integers(0, 2**64 - 1)
 FIGURE = st.integers(0, 2**63 - 1)
