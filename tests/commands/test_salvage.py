@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.backup.layered import LayeredStore
-from tests.backup.test_salvage import sst_files
+from tests.backup.plan.test_damaged_store import sst_files
 from tests.restore.rows import rows_of
 from tests.support.console import bkctl
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.backup.test_salvage import sst_files
+from tests.backup.plan.test_damaged_store import sst_files
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
 from tests.support.soak import some

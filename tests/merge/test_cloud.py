@@ -11,7 +11,7 @@ import pytest
 from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.test_cloud import FAULTS, assert_exact_and_stored, oracle
+from tests.backup.test_pipeline_cloud import FAULTS, assert_exact_and_stored, oracle
 from tests.merge.chains import WEEK, merged, report_of, shared_chain, sums
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions

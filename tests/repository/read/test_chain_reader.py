@@ -17,9 +17,9 @@ from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
-from tests.backup import test_coverage as clusters
-from tests.backup.test_encryption import KEY, OTHER
-from tests.backup.test_raw_v2 import RawHistory, take
+from tests.backup.model import test_key_coverage as clusters
+from tests.backup.test_pipeline_encryption import KEY, OTHER
+from tests.backup.worker.test_raw_range_api_v2 import RawHistory, take
 from tests.conftest import SampleStore
 from tests.merge.chains import END, WEEK, shared_chain
 from tests.restore.rows import rows_of

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.test_real import figures
+from tests.backup.parts.test_seal_real import figures
 from tests.support.console import bkctl
 from tests.system.real_tikv.conftest import Unpacked
 

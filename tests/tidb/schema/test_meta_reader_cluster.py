@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.fleet.commands import Fleet
+from tests.backup.parts.commands import Fleet
 from tests.support.br.table_rules import TablesArchive
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack

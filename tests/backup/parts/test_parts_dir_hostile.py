@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.fleet.commands import Fleet
-from tests.fleet.test_real import ACKED as FIGURES
-from tests.fleet.test_real import figures
+from tests.backup.parts.commands import Fleet
+from tests.backup.parts.test_seal_real import ACKED as FIGURES
+from tests.backup.parts.test_seal_real import figures
 from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough

@@ -13,7 +13,7 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import AskCluster, LivingCluster, resolve_locks
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from tests.backup.test_locks import Time
+from tests.backup.dispatch.test_lock_retry import Time
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR
 from tests.support.fake_cluster.placement import CLUSTER_ID

@@ -19,11 +19,11 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.resolve_locks import AskCluster
 from bkctl.backup.parts import part
 from bkctl.backup.plan import tidb_safe_point as stored_safe_point
-from tests.fleet.commands import Fleet, content
-from tests.fleet.conftest import ACKED, END_TS
-from tests.fleet.test_real import ACKED as FIGURES
-from tests.fleet.test_real import figures, options_of, window_of
-from tests.fleet.test_refusals import rewrite, state_of
+from tests.backup.parts.commands import Fleet, content
+from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.test_seal_real import ACKED as FIGURES
+from tests.backup.parts.test_seal_real import figures, options_of, window_of
+from tests.backup.parts.test_seal_refusals import rewrite, state_of
 from tests.support.console import bkctl
 from tests.support.real_stores import truth
 from tests.support.subprocess_runs import beside

@@ -11,7 +11,7 @@ import pytest
 from bkctl.codec.log import TornTailError
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.format.manifest import read_manifest
-from tests.backup.test_backup import copy
+from tests.backup.test_pipeline import copy
 from tests.store.format.test_manifest import manifest_of
 from tests.support.oracles import read_oracle, require_shared
 from tests.support.soak import some

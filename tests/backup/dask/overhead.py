@@ -1,6 +1,6 @@
 """Measures what Dask costs a range: many small ranges to noop://, by both executors in one run.
 
-python -m tests.executor.overhead [RANGES]
+python -m tests.backup.dask.overhead [RANGES]
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from bkctl.process.events import Listener
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.executor.machines import dask_cluster
+from tests.backup.dask.machines import dask_cluster
 
 STORE = 4
 

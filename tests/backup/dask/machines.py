@@ -161,7 +161,7 @@ def environment(folder: Path, **more: str) -> dict[str, str]:
     alone = {name: value for name, value in os.environ.items() if not name.startswith("BKCTL_")}
     own = {"HOME": NO_HOME, "XDG_CONFIG_HOME": NO_HOME, "TMPDIR": str(folder / "tmp")}
     own["DASK_CONFIG"] = str(folder / "dask")
-    return {**alone, **DASK, **own, "PYTHONPATH": str(Path(__file__).parents[2]), **more}
+    return {**alone, **DASK, **own, "PYTHONPATH": str(Path(__file__).parents[3]), **more}
 
 
 def end(process: subprocess.Popen[Any]) -> None:

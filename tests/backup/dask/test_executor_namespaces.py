@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.executor.machines import (
+from tests.backup.dask.machines import (
     DaskCluster,
     Done,
     Machine,
@@ -24,7 +24,7 @@ from tests.executor.machines import (
     gcs_on,
     network,
 )
-from tests.executor.stores import STORE_IDS, figures, window_options, write_cluster_file
+from tests.backup.dask.stores import STORE_IDS, figures, window_options, write_cluster_file
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import rounds
 from tests.system.real_tikv.test_power_loss import cut, kv_log

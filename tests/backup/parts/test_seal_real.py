@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.fleet.commands import Fleet, content
+from tests.backup.parts.commands import Fleet, content
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
 from tests.system.real_tikv.test_power_loss import cut

@@ -8,10 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.backup.parts.test_seal_model import (
+    PARTS,
+    ROUNDS,
+    Folder,
+    in_any_order,
+    take_part,
+    taken_of,
+    to_run,
+)
 from tests.cluster.simulator import Cluster
 from tests.cluster.stores import lose_power
 from tests.cluster.writes import KEYS
-from tests.fleet.test_model import PARTS, ROUNDS, Folder, in_any_order, take_part, taken_of, to_run
 
 pytestmark = pytest.mark.thorough
 

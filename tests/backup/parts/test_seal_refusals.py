@@ -14,10 +14,10 @@ from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.state import PartState
 from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
-from tests.fleet.commands import Fleet
-from tests.fleet.conftest import ACKED, END_TS
-from tests.fleet.test_real import ACKED as FIGURES
-from tests.fleet.test_real import figures
+from tests.backup.parts.commands import Fleet
+from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.test_seal_real import ACKED as FIGURES
+from tests.backup.parts.test_seal_real import figures
 from tests.support.console import bkctl
 from tests.support.real_stores import unpack
 from tests.system.real_tikv.test_power_loss import cut

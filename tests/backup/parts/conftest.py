@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fleet.commands import Fleet
+from tests.backup.parts.commands import Fleet
 from tests.support.real_stores import unpack
 
 END_TS = 470684903272611843

@@ -31,7 +31,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.executor.machines import (
+from tests.backup.dask.machines import (
     DaskCluster,
     Worker,
     await_that,
@@ -40,7 +40,7 @@ from tests.executor.machines import (
     finished,
     is_gone,
 )
-from tests.executor.stores import STORE_IDS, figures, window_options, write_cluster_file
+from tests.backup.dask.stores import STORE_IDS, figures, window_options, write_cluster_file
 from tests.support.console import Outcome, bkctl
 from tests.support.real_stores import require_real, truth, unpack
 from tests.support.soak import some
@@ -413,7 +413,7 @@ def test_another_version_is_refused(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text("import bkctl; bkctl.__version__ = '0.0.9'")
-    path = os.pathsep.join([str(tmp_path), str(Path(__file__).parents[2])])
+    path = os.pathsep.join([str(tmp_path), str(Path(__file__).parents[3])])
     workers("store-2=2", PYTHONPATH=path)
     file = write_cluster_file(tmp_path / "cluster.toml", stores[:1])
     done = back_up(cluster, file, tmp_path / "repository")

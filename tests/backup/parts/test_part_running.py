@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.parts.register import is_over
-from tests.fleet.commands import Fleet
-from tests.fleet.conftest import ACKED, END_TS
-from tests.fleet.test_flow import begun, in_use
-from tests.fleet.test_real import ACKED as FIGURES
-from tests.fleet.test_real import figures
-from tests.fleet.test_refusals import CHOSEN, state_of
+from tests.backup.parts.commands import Fleet
+from tests.backup.parts.conftest import ACKED, END_TS
+from tests.backup.parts.test_part import begun, in_use
+from tests.backup.parts.test_seal_real import ACKED as FIGURES
+from tests.backup.parts.test_seal_real import figures
+from tests.backup.parts.test_seal_refusals import CHOSEN, state_of
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
 from tests.support.oracles import ROOT
