@@ -19,7 +19,7 @@ from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError, Report
 from bkctl.ui.terminal.output import exact
 from tests.commands.test_kill import let_run, wait_until_gone
-from tests.merge.chains import END, WEEK, shared_chain
+from tests.maintain.merge.chains import END, WEEK, shared_chain
 from tests.support.console import bkctl
 from tests.support.oracles import read_oracle, require_shared
 from tests.support.soak import rounds, some

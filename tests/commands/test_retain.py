@@ -6,7 +6,7 @@ import pytest
 
 from examples.make_store import END_TS, MID_TS
 from tests.conftest import SampleStore
-from tests.merge.chains import take_chain
+from tests.maintain.merge.chains import take_chain
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
 from tests.support.console import bkctl

@@ -11,7 +11,7 @@ from bkctl.codec.cipher import Cipher
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
-from tests.merge.chains import merged
+from tests.maintain.merge.chains import merged
 from tests.support.oracles import require_shared
 from tests.support.take_backup import backup
 from tests.tidb.made import number, row_key

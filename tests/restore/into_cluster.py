@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from examples.make_store import END_TS, MID_TS, make_store, region_map_of
-from tests.merge.chains import take_chain
+from tests.maintain.merge.chains import take_chain
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import StoreData

@@ -23,7 +23,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
-from tests.merge.chains import shared_chain
+from tests.maintain.merge.chains import shared_chain
 from tests.restore.test_restore import CUTS, chain, full, restored
 from tests.storage.clouds import url_of
 from tests.storage.servers import gcs_server

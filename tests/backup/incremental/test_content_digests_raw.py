@@ -28,7 +28,7 @@ from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.merge.chains import merged, report_of, sums
+from tests.maintain.merge.chains import merged, report_of, sums
 from tests.support.soak import IS_SOAK, rounds, some
 from tests.support.take_backup import Quiet, backup, cut_short, files_of
 

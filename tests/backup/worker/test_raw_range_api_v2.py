@@ -22,7 +22,7 @@ from bkctl.storage.url import parse_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.store.open_store import SourceOptions
 from examples.tikv_store import TikvStore
-from tests.merge.chains import merged, report_of, sums
+from tests.maintain.merge.chains import merged, report_of, sums
 from tests.support.backup_model import crc64
 from tests.support.soak import rounds
 from tests.support.take_backup import Quiet, backup, whole

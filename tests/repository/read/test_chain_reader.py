@@ -21,7 +21,7 @@ from tests.backup.model import test_key_coverage as clusters
 from tests.backup.test_pipeline_encryption import KEY, OTHER
 from tests.backup.worker.test_raw_range_api_v2 import RawHistory, take
 from tests.conftest import SampleStore
-from tests.merge.chains import END, WEEK, shared_chain
+from tests.maintain.merge.chains import END, WEEK, shared_chain
 from tests.restore.rows import rows_of
 from tests.support.oracles import require_shared
 from tests.support.soak import rounds, some

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.merge.chains import END, shared_chain
+from tests.maintain.merge.chains import END, shared_chain
 from tests.restore.into_cluster import Archive, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster

@@ -9,7 +9,7 @@ import pytest
 
 from bkctl.backup.finalize import br_schemas as schemas
 from examples.tikv_store import TikvStore
-from tests.merge.chains import merged
+from tests.maintain.merge.chains import merged
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
 from tests.tidb.made import WRITE_REORG, MadeTidb, index, number, partitioned, row_key

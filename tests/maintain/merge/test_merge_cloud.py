@@ -12,7 +12,7 @@ from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.test_pipeline_cloud import FAULTS, assert_exact_and_stored, oracle
-from tests.merge.chains import WEEK, merged, report_of, shared_chain, sums
+from tests.maintain.merge.chains import WEEK, merged, report_of, shared_chain, sums
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import FaultProxy, one_in

@@ -21,10 +21,10 @@ from bkctl.mvcc.format.keys import encode_ts
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2
+from tests.maintain.compare.chains import Chain
 from tests.support.soak import rounds
 from tests.tidb import made
 from tests.tidb.stores import opened
-from tests.verify.chains import Chain
 
 pytestmark = pytest.mark.thorough
 

@@ -13,7 +13,7 @@ from bkctl.maintain.verify.verifier import Verifier
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.merge.chains import merged, report_of
+from tests.maintain.merge.chains import merged, report_of
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup
 

@@ -18,6 +18,7 @@ from bkctl.errors import CancelledError
 from bkctl.maintain.check.file import HashingReader, PairCheck, pairs_of
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.storage.local import LocalStorage
+from tests.maintain.check.test_metadata import overwrite
 from tests.support.backup_model import crc64
 from tests.support.handmade_backups import (
     MadeBackup,
@@ -29,7 +30,6 @@ from tests.support.handmade_backups import (
 )
 from tests.support.oracles import require_shared
 from tests.support.take_backup import backup, files_of
-from tests.verify.test_backup import overwrite
 
 LONG = b"x" * 300
 

@@ -15,7 +15,7 @@ from bkctl.repository.catalog.listing import read_catalog
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
-from tests.merge.chains import (
+from tests.maintain.merge.chains import (
     END,
     WEEK,
     merged,

@@ -22,7 +22,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from examples.tikv_store import TikvStore
-from tests.merge.chains import (
+from tests.maintain.merge.chains import (
     END,
     WEEK,
     merged,

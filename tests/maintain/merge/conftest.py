@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.merge.chains import WEEK, shared_chain
+from tests.maintain.merge.chains import WEEK, shared_chain
 
 CUTS = [0, *WEEK[4:]]
 Chain = tuple[Path, list[str]]
