@@ -25,7 +25,7 @@ from tests.maintain.merge.chains import (
     take_chain,
 )
 from tests.regions.maps import txn_region
-from tests.restore.test_restore import assert_as_of, fingerprint, restored
+from tests.restore.directory.test_run import assert_as_of, fingerprint, restored
 from tests.support.backup_model import History
 from tests.support.handmade_backups import check_all
 from tests.support.oracles import read_oracle, require_shared

@@ -31,7 +31,7 @@ from tests.maintain.merge.chains import (
     sums,
 )
 from tests.regions.maps import ON_STORE_4, txn_region
-from tests.restore.test_restore import fingerprint
+from tests.restore.directory.test_run import fingerprint
 from tests.sst.mutations import without_properties
 from tests.support.handmade_backups import check_all, existing
 from tests.support.oracles import read_oracle, require_shared

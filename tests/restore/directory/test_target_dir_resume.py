@@ -24,7 +24,7 @@ from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
 from tests.maintain.merge.chains import shared_chain
-from tests.restore.test_restore import CUTS, chain, full, restored
+from tests.restore.directory.test_run import CUTS, chain, full, restored
 from tests.storage.clouds import url_of
 from tests.storage.servers import gcs_server
 from tests.support.inline_execution import inline

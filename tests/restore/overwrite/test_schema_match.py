@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tikv.transaction import Transaction
-from tests.restore.test_as_new import put_back, write
+from tests.restore.overwrite.test_run import put_back, write
 from tests.support.br.archives import BrArchive, schema
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
