@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import MID_TS
-from tests.commands.test_kill import wait_until_gone, workers
+from tests.commands.backup.test_command_killed import wait_until_gone, workers
 from tests.conftest import SampleStore
 
 pytestmark = pytest.mark.thorough

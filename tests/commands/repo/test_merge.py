@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError, Report
 from bkctl.ui.terminal.output import exact
-from tests.commands.test_kill import let_run, wait_until_gone
+from tests.commands.backup.test_command_killed import let_run, wait_until_gone
 from tests.maintain.merge.chains import END, WEEK, shared_chain
 from tests.support.console import bkctl
 from tests.support.oracles import read_oracle, require_shared

@@ -218,7 +218,7 @@ def test_commits_that_are_only_in_the_log_of_a_killed_store(tmp_path: Path) -> N
         "    store.must_commit(key, 10, 20)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     path = tmp_path / "store"
     subprocess.run([sys.executable, "-c", code, str(path)], cwd=root, check=False)
     before = listing(path)
