@@ -15,7 +15,8 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Candidate(Protocol):
-    """A store in an election, wherever it is: see `bkctl.cluster.raft_apply.replayer.RaftReplayer`."""
+    """A store in an election, wherever it is: see
+    `bkctl.cluster.raft_apply.replayer.RaftReplayer`."""
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
         """Who the store is, and where each of its regions stands by its raft log."""

@@ -1,8 +1,8 @@
 """The model's stores after a loss of power: as directories, and as bkctl's election sees them.
 
 Each raft log is whole, each kv store falls back to some moment behind its last sync, and a commit
-index is written down late. `Led` stands in for `bkctl.cluster.raft_apply.replayer.RaftReplayer`: what a
-helper process does for that, it does here, on a kv store in memory.
+index is written down late. `Led` stands in for `bkctl.cluster.raft_apply.replayer.RaftReplayer`:
+what a helper process does for that, it does here, on a kv store in memory.
 """
 
 from __future__ import annotations

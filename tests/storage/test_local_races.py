@@ -68,7 +68,8 @@ def create_in_process(arguments: tuple[Path, int]) -> int:
 
 def test_of_two_processes_that_create_exactly_one_wins_each_name(tmp_path: Path) -> None:
     rounds = 50
-    # What forks them (`tests.support.forked`) may have blocked the signal by which the pool ends them.
+    # What forks them (`tests.support.forked`) may have blocked the signal by which the pool ends
+    # them.
     unblock = (signal.SIG_UNBLOCK, {signal.SIGTERM})
     with get_context("spawn").Pool(2, signal.pthread_sigmask, unblock) as pool:
         wins = pool.map(create_in_process, [(tmp_path / "root", rounds)] * 2, chunksize=1)

@@ -2,8 +2,8 @@
 
 A test's process has threads (xdist's, RocksDB's), behind which `bkctl.process.processes` spawns: a
 second of loading for each process. Here a server of `multiprocessing`, which has no thread, forks
-them instead (`tests.support.preloaded`). Environment and umask are the test's, as of a spawned process.
-What is run as a command of its own, as users do, forks and spawns as ever.
+them instead (`tests.support.preloaded`). Environment and umask are the test's, as of a spawned
+process. What is run as a command of its own, as users do, forks and spawns as ever.
 """
 
 from __future__ import annotations

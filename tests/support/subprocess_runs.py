@@ -1,4 +1,5 @@
-"""Runs of bkctl in processes of their own that need not load it first: see `tests.support.forked`."""
+"""Runs of bkctl in processes of their own that need not load it first: see
+`tests.support.forked`."""
 
 from __future__ import annotations
 

@@ -90,7 +90,8 @@ def find_base(
 ) -> Base:
     """Find what an incremental backup up to `end_ts` builds on.
 
-    Where pairs have no timestamps, `nothing` is the hash of none (`bkctl.backup.incremental.content_digests`).
+    Where pairs have no timestamps, `nothing` is the hash of none
+    (`bkctl.backup.incremental.content_digests`).
 
     There is none where the repository has no backups but those of other stores, with another key or
     limited to some tables, where none is complete through any time before `end_ts`, or where the

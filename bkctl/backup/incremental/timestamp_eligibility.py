@@ -5,10 +5,10 @@
     the store     has got nothing older since: no imports, no ranges that were dropped
                   and was not put back to an older copy of itself
 
-The last two are read off what the store was then (`bkctl.store.format.version_state`). All files of then have to
-be there, as a compaction leaves no trace of deletes, and new ones to be few: they are looked at. A
-record that was written since and is of a time before does not fit, nor does a delete. What was the
-newest record then has to be there, with its sequence number.
+The last two are read off what the store was then (`bkctl.store.format.version_state`). All files of
+then have to be there, as a compaction leaves no trace of deletes, and new ones to be few: they are
+looked at. A record that was written since and is of a time before does not fit, nor does a delete.
+What was the newest record then has to be there, with its sequence number.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The election among stores that are not all available: by the states that their parts recorded.
 
-It is that of `bkctl.cluster.replica_selection`, held by files: each part applies its own log as far as what
-is recorded decides, and records what came of it. It has ended once nothing that is recorded
+It is that of `bkctl.cluster.replica_selection`, held by files: each part applies its own log as far
+as what is recorded decides, and records what came of it. It has ended once nothing that is recorded
 decides more than its store has applied. A log that was recorded later than others is as good:
 raft's rules hold for logs as of any moments, and so for all that was acknowledged before the first
 of these.

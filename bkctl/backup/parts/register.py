@@ -69,7 +69,7 @@ class Joining:
         self._quorum: Quorum | None = None
 
     def __call__(self, candidate: Candidate, source: RaftSource) -> None:
-        """Hold the election (`bkctl.backup.parts.replica_selection`); UsageError for what does not fit."""
+        """Hold the election (`parts.replica_selection`); UsageError for what does not fit."""
         ident, _ = candidate.read()
         given = self._request.source.api_version
         ident = ident if given is None else replace(ident, api_version=given)

@@ -78,15 +78,14 @@ class BackupTask(Struct, frozen=True):
 
     A range is read in the one of `views` whose number it has. `family` is the column family of raw
     mode. Files are made in `staging` and saved under `name`/. With `decides_locks`, locks whose
-    transactions' ends the views tell do not block; `routes` (`bkctl.backup.worker.key_routes`) are given where
-    the cluster is dead, so that all have an end. With `cipher` files are encrypted; without, they
-    are in `staging` alone if there is a `staging_cipher`.
-    `api_version` tells how raw pairs are laid out. Finished ranges are recorded in `records`, a
-    folder of the backup's. `writer` is in the names of files, so that those of several machines
-    differ. With `by_table` each file holds rows of one table, or one index of it, as br wants it.
-    `hidden` has the keys whose records are passed over (`bkctl.store.scan.excluded_keys`). `base` names the
-    backups, oldest first, that ranges are compared with. `has_free_core` is whether the workers
-    leave one.
+    transactions' ends the views tell do not block; `routes` (`bkctl.backup.worker.key_routes`) are
+    given where the cluster is dead, so that all have an end. With `cipher` files are encrypted;
+    without, they are in `staging` alone if there is a `staging_cipher`. `api_version` tells how raw
+    pairs are laid out. Finished ranges are recorded in `records`, a folder of the backup's.
+    `writer` is in the names of files, so that those of several machines differ. With `by_table`
+    each file holds rows of one table, or one index of it, as br wants it. `hidden` has the keys
+    whose records are passed over (`bkctl.store.scan.excluded_keys`). `base` names the backups,
+    oldest first, that ranges are compared with. `has_free_core` is whether the workers leave one.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -194,7 +193,8 @@ class RangeAdvanced(Struct, frozen=True):
 class RangeDone(Struct, frozen=True):
     """A range is saved, in these files (none where nothing was visible, or `is_unchanged`).
 
-    `content` is the sum of the keys that it shows (`bkctl.mvcc.entries.key_digest`), empty if not known.
+    `content` is the sum of the keys that it shows (`bkctl.mvcc.entries.key_digest`), empty if not
+    known.
     """
 
     number: int

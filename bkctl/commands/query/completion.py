@@ -1,6 +1,7 @@
 """`bkctl completion`: what makes a shell complete bkctl's commands, options and values.
 
-The script that is printed asks `bkctl __complete` at each Tab; see `bkctl.commands.query.completion_candidates`.
+The script that is printed asks `bkctl __complete` at each Tab; see
+`bkctl.commands.query.completion_candidates`.
 """
 
 from __future__ import annotations

@@ -119,7 +119,7 @@ def raw_pairs(
 
 
 def _packed(micros: I64) -> I64:
-    """Points in time as TiDB stores them (`bkctl.tidb.values.decode_column`); micros are since 1970."""
+    """Points in time as TiDB stores them (`values.decode_column`); micros are since 1970."""
     moment = _EPOCH + micros.astype("timedelta64[us]")
     months = moment.astype("datetime64[M]").astype(np.int64)
     day = (moment.astype("datetime64[D]") - moment.astype("datetime64[M]")).astype(np.int64) + 1

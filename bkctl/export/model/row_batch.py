@@ -9,7 +9,8 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 class RowBatch(Protocol):
-    """Some rows, of which each column can be asked for; see `bkctl.tidb.values.table_decoder.TableRows`."""
+    """Some rows, of which each column can be asked for; see
+    `bkctl.tidb.values.table_decoder.TableRows`."""
 
     def __len__(self) -> int: ...
 

@@ -1,7 +1,7 @@
 """The entry scanner: what a snapshot at end_ts shows of a key range, in batches of 1,024 entries.
 
-It looks at locks, reads versions, has `bkctl.mvcc.scan.visible_versions` choose among them, and fetches long
-values beside them.
+It looks at locks, reads versions, has `bkctl.mvcc.scan.visible_versions` choose among them, and
+fetches long values beside them.
 """
 
 from __future__ import annotations

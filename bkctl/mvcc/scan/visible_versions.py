@@ -4,7 +4,8 @@ For each user key, versions newest first: those after end_ts are skipped; a GC f
 end_ts, a Put or a Delete decides, and older versions no longer matter; Lock and Rollback records
 are passed over. A Put is emitted if it is newer than start_ts, a Delete too when incremental.
 
-What is read is looked at as columns (`bkctl.mvcc.format.version_batch`), some thousand versions at a time.
+What is read is looked at as columns (`bkctl.mvcc.format.version_batch`), some thousand versions at
+a time.
 """
 
 from __future__ import annotations

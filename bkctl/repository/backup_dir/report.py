@@ -24,19 +24,20 @@ Keys are upper-case hexadecimal of raw user keys, timestamps TSOs, sizes bytes, 
 3339 in UTC. Readers skip fields they do not know; those from `covered` on may be missing. `covered`
 are the keys that the backup covers, 0 being in full; `uncovered` those it was asked for and does
 not; without `covered`, nobody wrote it down. `through` is the timestamp up to which all that the
-cluster acknowledged of them is there, 0 where nobody can tell (`bkctl.repository.backup_dir.recovery_point`);
-`complete_through` is the same of all that is restored from the backup, and 0 if any is missing.
-`lost` are those that damage of the store cost: one that lacks any is `partial`, and still published
-where that was asked for. `replicas` tell of each region that was read what is known of its replica.
-`minority` are regions of which fewer than a majority of voters were available: what they lack,
-nobody knows. `notes` are for people. Decided locks are those of transactions whose end the store
-knew: `commit_ts` is null if rolled back. Those `presumed` are of transactions that nobody can end
-any more, as the cluster is dead. `merged_from` names the backups that a merged one was made of,
-oldest first; the last one's backupmeta had `merged_sha256`. `lineages` and `contents` tell the next
-backup what has come into the stores since. `parts` are there where machines took a backup together:
-when each store was pinned, and what it did of the whole. `pace` is of the run that published; what
-runs before it finished is not in it. `backupmeta_sha256` (64 hex digits) is there once a backup is
-published: nothing else vouches for the bytes of backupmeta.
+cluster acknowledged of them is there, 0 where nobody can tell
+(`bkctl.repository.backup_dir.recovery_point`); `complete_through` is the same of all that is
+restored from the backup, and 0 if any is missing. `lost` are those that damage of the store cost:
+one that lacks any is `partial`, and still published where that was asked for. `replicas` tell of
+each region that was read what is known of its replica. `minority` are regions of which fewer than a
+majority of voters were available: what they lack, nobody knows. `notes` are for people. Decided
+locks are those of transactions whose end the store knew: `commit_ts` is null if rolled back. Those
+`presumed` are of transactions that nobody can end any more, as the cluster is dead. `merged_from`
+names the backups that a merged one was made of, oldest first; the last one's backupmeta had
+`merged_sha256`. `lineages` and `contents` tell the next backup what has come into the stores since.
+`parts` are there where machines took a backup together: when each store was pinned, and what it did
+of the whole. `pace` is of the run that published; what runs before it finished is not in it.
+`backupmeta_sha256` (64 hex digits) is there once a backup is published: nothing else vouches for
+the bytes of backupmeta.
 """
 
 from __future__ import annotations

@@ -41,9 +41,9 @@ class CoveredKeys(Struct, frozen=True, omit_defaults=True):
 class Content(Struct, frozen=True, gc=False):
     """Keys, and what tells all that they hold from anything else.
 
-    Of raw pairs that is a hash (`bkctl.mvcc.entries.raw_digest`), of versions a sum (`bkctl.mvcc.entries.key_digest`),
-    and behind it, if that is known, what tells the store's files that hold them
-    (`bkctl.store.db.range_files`).
+    Of raw pairs that is a hash (`bkctl.mvcc.entries.raw_digest`), of versions a sum
+    (`bkctl.mvcc.entries.key_digest`), and behind it, if that is known, what tells the store's files
+    that hold them (`bkctl.store.db.range_files`).
     """
 
     keys: KeyRange

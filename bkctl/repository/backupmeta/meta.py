@@ -62,8 +62,8 @@ class BackupFile(Struct, frozen=True):
     `total_kvs`, `total_bytes` and `crc64xor` count the entries as the format's accounting rule
     says; some versions of br leave `crc64xor` 0. `size` is the file's own, 0 if not recorded. A
     `cipher_iv` means that the file is encrypted, once `bkctl.repository.backup_dir.encryption` has
-    looked at those of TiKV. `content` (`bkctl.mvcc.entries.raw_digest`) tells raw pairs that have no
-    timestamps from others; it may be missing.
+    looked at those of TiKV. `content` (`bkctl.mvcc.entries.raw_digest`) tells raw pairs that have
+    no timestamps from others; it may be missing.
     """
 
     name: str

@@ -33,10 +33,10 @@ class MetaFigures(Struct, frozen=True):
 
     `families` are those of the raw ranges; `window` is the raw range, if it is one. `store_id` is
     that which all files are named after, None if there is no such. `layout` is one of
-    `bkctl.repository.backupmeta.br_compat`, `least_br` the oldest version of br that reads it, if not all
-    do. One that `is_partial` lacks keys that its store had lost; one that `is_own` is bkctl's.
-    `sha256` is backupmeta's. `tables` is the scope of a backup of tables that br took. `is_log`
-    marks br's log backup, which has a start but no end.
+    `bkctl.repository.backupmeta.br_compat`, `least_br` the oldest version of br that reads it, if
+    not all do. One that `is_partial` lacks keys that its store had lost; one that `is_own` is
+    bkctl's. `sha256` is backupmeta's. `tables` is the scope of a backup of tables that br took.
+    `is_log` marks br's log backup, which has a start but no end.
     """
 
     cluster_id: int

@@ -101,10 +101,10 @@ class BackupFacts(Struct, frozen=True):
 
     `mode` is txn, raw or, if unknown, empty. Ids are None where they are unknown or, as the store
     of a whole cluster's backup, not one. `window` is the raw user keys the backup was limited to,
-    `cf` the column family of raw ones. `layout` is one of `bkctl.repository.backupmeta.br_compat`, empty
-    where there is no description; `least_br` is the oldest version of br that reads it, if not all
-    do. One that `is_partial` lacks keys that its store had lost: nothing builds on it, and it is
-    taken only where it is named.
+    `cf` the column family of raw ones. `layout` is one of `bkctl.repository.backupmeta.br_compat`,
+    empty where there is no description; `least_br` is the oldest version of br that reads it, if
+    not all do. One that `is_partial` lacks keys that its store had lost: nothing builds on it, and
+    it is taken only where it is named.
 
     An incremental backup builds on the one that it names as its `base`, which ended at
     `base_end_ts` and whose description had `base_sha256`, and on no other, except one merged from

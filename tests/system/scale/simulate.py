@@ -256,7 +256,8 @@ def print_plans(folder: Path, regions: int, stores: Sequence[int]) -> None:
         print(f"{count:,} stores, a map of {regions:,} regions: {_mib(map_file.stat().st_size)}")
         if count == stores[0]:
             print(
-                f"  json.load alone: {run('tests.system.scale.simulate', '--load', str(map_file))[0]}"
+            cost = run("tests.system.scale.simulate", "--load", str(map_file))[0]
+            print(f"  json.load alone: {cost}")
             )
             for output in ("--json", "--csv", ""):
                 args = ["ranges", "--region-map", str(map_file), *filter(None, [output])]

@@ -1,4 +1,5 @@
-"""CREATE statements of TableInfos with everything that TiDB knows; real ones: tests/system/real_tikv."""
+"""CREATE statements of TableInfos with everything that TiDB knows; real ones:
+tests/system/real_tikv."""
 
 from __future__ import annotations
 
