@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import UsageError
+from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
-from bkctl.maintain.check.metadata import check_description
 from bkctl.maintain.fetch.download import PlannedFile, plan_parts
-from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
-from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.repository.backupmeta.names import META_NAME
-from bkctl.repository.catalog.chain_coverage import ChainLink, Hole, chain_coverage, link_of
+from bkctl.repository.catalog.chain_coverage import Hole
 from bkctl.repository.catalog.file_stats import family_of_file
-from bkctl.repository.catalog.listing import open_backup, read_catalog
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end
@@ -116,12 +113,13 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
             f"{storage.url}: backup {chain[0].name} is partial: its store was damaged, and keys "
             "are missing (bkctl show has them); --partial restores what there is"
         )
-    described = [_describe_link(storage, backup, request) for backup in chain]
-    findings = [finding for each in described for finding in each.findings]
-    coverage = chain_coverage([each.link for each in described])
+    loaded, findings = load_checked_chain(storage, chain, verify=request.verify)
+    for each in loaded.backups:
+        check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, request.cipher)
+    coverage = loaded.coverage
     asked = KeySet.of([KeyRange(request.start_key, request.end_key)])
     if request.tables is not None and not findings:
-        asked &= _keys_of_tables(storage, request, described, coverage.usable)
+        asked &= _keys_of_tables(storage, request, loaded)
     holes = tuple(hole for hole in coverage.holes if hole.keys & asked)
     if holes and not findings and not request.allow_gaps:
         raise UsageError(
@@ -132,16 +130,15 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
     files: list[PlannedFile] = []
     left_out = 0
     # No file of a partial backup has anything of what it lacks, be that thousands of keys.
-    usables = (ALL_KEYS,) if chain[0].facts.is_partial else coverage.usable
-    for each, usable in zip(described, usables, strict=True):
-        wanted = usable & asked
-        for file in each.files:
-            parts = plan_parts(
-                each.backup_dir, file, wanted, len(files), is_raw=each.has_plain_keys
-            )
+    usables = [ALL_KEYS] * len(loaded.backups) if chain[0].facts.is_partial else coverage.usable
+    for each, usable in zip(loaded.backups, usables, strict=True):
+        wanted, is_plain = usable & asked, _has_plain_keys(each)
+        for file in sorted(each.meta.files, key=lambda f: (family_of_file(f), f.start_key)):
+            parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
             left_out += not parts
             files += parts
-            findings += (found for part in parts for found in _check_family(part, each.is_raw))
+            for part in parts:
+                findings += _check_family(part, each.meta.is_raw_kv)
     return RestorePlan(
         tuple(chain),
         tuple(files),
@@ -155,21 +152,16 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
     )
 
 
-def _keys_of_tables(
-    storage: Storage,
-    request: RestoreRequest,
-    described: Sequence[_Described],
-    usable: Sequence[KeySet],
-) -> KeySet:
+def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChain) -> KeySet:
     """The keys of the tables that are asked for, by their names at the chain's end."""
     assert request.tables is not None
     layers = [
-        (BackupSnapshot(each.backup_dir, each.files, request.cipher), keys)
-        for each, keys in zip(described, usable, strict=True)
+        (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), keys)
+        for each, keys in zip(chain.backups, chain.coverage.usable, strict=True)
     ]
     schemas = SchemaReader(partial(pairs_of_chain, layers))
-    is_plain = any(each.has_plain_keys for each in described)
-    tables = () if is_plain else tuple(tables_at_end(schemas, described[-1].backup_dir))
+    is_plain = any(map(_has_plain_keys, chain.backups))
+    tables = () if is_plain else tuple(tables_at_end(schemas, chain.backups[-1].backup_dir))
     if not (tables or schemas.databases):
         raise UsageError(
             f"{storage.url}: the backup has no schemas of TiDB, which --filter goes by; name keys "
@@ -178,48 +170,8 @@ def _keys_of_tables(
     return keys_of_tables(tables, request.tables)
 
 
-class _Described(Struct, frozen=True):
-    """One backup of the chain: its files in the order to ingest them, and what is wrong."""
-
-    backup_dir: BackupDir
-    files: list[BackupFile]
-    findings: list[Finding]
-    link: ChainLink
-    is_raw: bool = False
-    has_plain_keys: bool = False
-
-
-def _describe_link(storage: Storage, backup: BackupSummary, request: RestoreRequest) -> _Described:
-    backup_dir = open_backup(storage, backup.name)
-    meta, report, found = _describe(backup_dir, request.verify)
-    if meta is None:
-        return _Described(backup_dir, [], found, ChainLink(backup.name, (), NO_KEYS))
-    check_key(backup_dir.where, backup_dir.open_file, meta.files, request.cipher)
-    files = sorted(meta.files, key=lambda file: (family_of_file(file), file.start_key))
-    link = link_of(backup_dir, meta, report, backup.facts.window)
-    plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
-    return _Described(backup_dir, files, found, link, meta.is_raw_kv, plain)
-
-
-def _describe(
-    backup_dir: BackupDir, verify: bool
-) -> tuple[BackupMeta | None, Report | None, list[Finding]]:
-    """A backup's description, with what is wrong with it; surplus files do not matter here."""
-    name = backup_dir.name
-    if not verify:
-        try:
-            return backup_dir.read_meta(), backup_dir.read_report(), []
-        except CorruptionError as e:
-            return None, None, [Finding(f"{name}/{META_NAME}", None, str(e))]
-    description = check_description(backup_dir)
-    meta = description.meta
-    relevant = {META_NAME, *(file.name for file in meta.files)} if meta else {META_NAME}
-    findings = [
-        Finding(f"{name}/{finding.file}", finding.offset, finding.what)
-        for finding in description.findings
-        if finding.file in relevant
-    ]
-    return meta, description.report, findings
+def _has_plain_keys(backup: LoadedBackup) -> bool:
+    return has_plain_keys(backup.meta.is_raw_kv, backup.meta.api_version)
 
 
 def _check_family(planned: PlannedFile, is_raw: bool) -> Iterator[Finding]:

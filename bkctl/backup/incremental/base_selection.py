@@ -20,10 +20,9 @@ from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeyR
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
     ChainLink,
-    chain_coverage,
-    read_links,
 )
 from bkctl.repository.catalog.listing import Catalog, read_catalog
+from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.missing_files import find_lacking
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage
@@ -159,13 +158,13 @@ def _build_on(
             name, damaged = next(iter(lacking.items()))
             why = f"{name} is damaged: {damaged.remark}"
             continue
-        links = read_links(storage, chain)
-        coverage = chain_coverage(links)
+        loaded = load_chain(storage, chain)
+        links, coverage = loaded.links, loaded.coverage
         if not _usable(coverage, subject, found.facts.end_ts or 0):
             is_there = coverage.whole & KeySet.of([subject.window])
             why = f"{found.name} {'may lack writes' if is_there else 'covers none of these keys'}"
             continue
-        contents = () if nothing is None else read_contents(storage, chain, nothing)
+        contents = () if nothing is None else read_contents(loaded, nothing)
         if nothing is not None and not contents:
             why = f"{found.name} has no hashes of its pairs to compare with"
             break
@@ -186,7 +185,7 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
     """Garbage collection may have taken the newest commits, which prove how late it is."""
     latest = max(same, key=_reached)
-    lineages = read_links(storage, [latest])[0].lineages
+    lineages = load_chain(storage, [latest]).links[0].lineages
     return structs.replace(base, lineages=lineages, reached=_reached(latest))
 
 
@@ -250,9 +249,9 @@ def find_base_of_window(
 
     if (found := catalog.chains.newest(is_wanted)) is not None:
         chain = catalog.chains.chain_of(found)
-        links = read_links(storage, chain)
-        if _usable(coverage := chain_coverage(links), subject, found.facts.end_ts or 0):
-            return _base_of(chain, links[-1], coverage)
+        loaded = load_chain(storage, chain)
+        if _usable(loaded.coverage, subject, found.facts.end_ts or 0):
+            return _base_of(chain, loaded.links[-1], loaded.coverage)
     return Base(start_ts, "", "")
 
 

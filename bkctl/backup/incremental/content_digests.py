@@ -22,32 +22,22 @@ from bkctl.backup.dispatch.coalesce_ranges import JoinedRange
 from bkctl.codec.memcomparable import encode
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import Content, CoveredKeys, KeyRange, KeySet
-from bkctl.repository.catalog.chain_coverage import chain_coverage, link_of
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.loaded_chain import LoadedChain
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.summary import BackupSummary
-    from bkctl.storage.base import Storage
+    pass
 
 
-def read_contents(
-    storage: Storage, chain: Iterable[BackupSummary], nothing: bytes
-) -> tuple[Content, ...]:
+def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
     """What a chain, oldest first, holds at its end, in key order; `nothing` is the hash of none.
 
     Keys of files that have no hash, or of which only a part counts, are left out.
     """
-    described = []
-    for backup in chain:
-        backup_dir = open_backup(storage, backup.name)
-        meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        link = link_of(backup_dir, meta, report, backup.facts.window)
-        described.append((link, [(file.keys, file.content) for file in meta.files]))
-    coverage = chain_coverage([link for link, _ in described])
+    coverage = chain.coverage
     found: list[Content] = []
     held: list[KeyRange] = []
-    for (_, files), usable in zip(described, coverage.usable, strict=True):
-        for keys, digest in files:
+    for backup, usable in zip(chain.backups, coverage.usable, strict=True):
+        for keys, digest in ((file.keys, file.content) for file in backup.meta.files):
             own = usable.within(keys).ranges
             held += own
             if digest and own == (keys,):

@@ -21,25 +21,16 @@ from bkctl.maintain.compare.causes import DifferenceCause
 from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Doubt, Layer
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.repository.catalog.chain_coverage import ChainCoverage, chain_coverage, link_of
+from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.chain_coverage import ChainCoverage
 from bkctl.repository.catalog.file_stats import family_of_file, parse_origin
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
 # TiDB collects nothing that is younger than this, whatever it is told.
 _LEAST_GC_LIFE_MS = 10 * 60 * 1000
-
-
-class ChainBackup(Struct, frozen=True):
-    """One backup of a chain, as it describes itself."""
-
-    name: str
-    meta: BackupMeta
-    report: Report | None
 
 
 class Chain(Struct, frozen=True):
@@ -49,7 +40,7 @@ class Chain(Struct, frozen=True):
     compared with; None where nobody says.
     """
 
-    backups: tuple[ChainBackup, ...]
+    backups: tuple[LoadedBackup, ...]
     coverage: ChainCoverage
     is_collected: bool | None
 
@@ -71,15 +62,11 @@ def read_chain(
     Raises CorruptionError where one cannot be read, UsageError where `cipher` is not its key,
     StorageError.
     """
-    backups, links = [], []
-    for summary in chain:
-        backup_dir = open_backup(storage, summary.name)
-        meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        check_key(backup_dir.where, backup_dir.open_file, meta.files, cipher)
-        backups.append(ChainBackup(summary.name, meta, report))
-        links.append(link_of(backup_dir, meta, report, summary.facts.window))
-    is_collected = _is_collected_past(backups[-1].meta.end_version, safe_point)
-    return Chain(tuple(backups), chain_coverage(links), is_collected)
+    loaded = load_chain(storage, list(chain))
+    for backup in loaded.backups:
+        check_key(backup.backup_dir.where, backup.backup_dir.open_file, backup.meta.files, cipher)
+    is_collected = _is_collected_past(loaded.backups[-1].meta.end_version, safe_point)
+    return Chain(loaded.backups, loaded.coverage, is_collected)
 
 
 def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:

@@ -16,8 +16,8 @@ from msgspec import Struct
 from bkctl.backup.dispatch.unchanged_files import UNCHANGED
 from bkctl.backup.finalize.br_schemas import is_for_tables
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.maintain.check.chain import load_checked_chain
 from bkctl.maintain.check.file import DEFAULT, WRITE, Finding
-from bkctl.maintain.check.metadata import check_description
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges
 from bkctl.regions.region_map import Skipped
@@ -27,15 +27,12 @@ from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
-from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
-    ChainLink,
-    chain_coverage,
-    link_of,
 )
 from bkctl.repository.catalog.file_stats import family_of_file
-from bkctl.repository.catalog.listing import open_backup, read_catalog
+from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.storage.base import Storage
@@ -104,15 +101,6 @@ class MergeChain(Struct, frozen=True):
         return sum(file.planned.file.size for file in self.files)
 
 
-class _Link(Struct, frozen=True):
-    """One backup of the chain with its description."""
-
-    backup_dir: BackupDir
-    meta: BackupMeta
-    report: Report | None
-    coverage: ChainLink
-
-
 def read_chain(
     storage: Storage,
     name: str | None,
@@ -134,10 +122,13 @@ def read_chain(
             f"{storage.url}: backup {backups[0].name} is partial, as its store was damaged, and "
             "would pass for a whole one once merged"
         )
-    links, findings = _read_links(storage, backups, cipher)
+    loaded, findings = load_checked_chain(storage, backups)
+    links = loaded.backups
+    for backup in links:
+        _check_usable(backup.backup_dir, backup.meta, cipher)
     if findings:
         return MergeChain(tuple(backups), (), (), tuple(findings))
-    coverage = chain_coverage([link.coverage for link in links])
+    coverage = loaded.coverage
     holes = tuple(map(str, coverage.holes))
     if holes and not allow_gaps:
         raise UsageError(
@@ -164,7 +155,7 @@ def read_chain(
         cipher is None and not family and _has_schemas(links, coverage),
         family,
         coverage.through,
-        links[-1].coverage.lineages,
+        loaded.links[-1].lineages,
     )
 
 
@@ -182,25 +173,7 @@ def _skipped(reports: Sequence[Report], whole: KeySet) -> tuple[Skipped, ...]:
     return tuple(skipped.values())
 
 
-def _read_links(
-    storage: Storage, backups: Sequence[BackupSummary], cipher: Cipher | None
-) -> tuple[list[_Link], list[Finding]]:
-    """(the links whose description can be read, what is damaged in any)."""
-    links: list[_Link] = []
-    findings: list[Finding] = []
-    for backup in backups:
-        backup_dir = open_backup(storage, backup.name)
-        description = check_description(backup_dir)
-        meta, report = description.meta, description.report
-        if meta is not None:
-            _check_usable(backup_dir, meta, cipher)
-            coverage = link_of(backup_dir, meta, report, backup.facts.window)
-            links.append(_Link(backup_dir, meta, report, coverage))
-        findings += _relevant(backup.name, meta, description.findings)
-    return links, findings
-
-
-def _family_of(storage: Storage, links: Sequence[_Link]) -> str:
+def _family_of(storage: Storage, links: Sequence[LoadedBackup]) -> str:
     """The column family of raw pairs, empty for transactional data; UsageError for several."""
     if not links[-1].meta.is_raw_kv:
         return ""
@@ -214,7 +187,7 @@ def _family_of(storage: Storage, links: Sequence[_Link]) -> str:
     return next(iter(families), DEFAULT)
 
 
-def _has_schemas(links: Sequence[_Link], coverage: ChainCoverage) -> bool:
+def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
     """Whether TiDB's schemas are in the chain, all of them; nothing else is read of its files."""
     covered = tuple(CoveredKeys(keys, 0) for keys in coverage.whole.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
@@ -237,16 +210,8 @@ def _check_usable(backup_dir: BackupDir, meta: BackupMeta, cipher: Cipher | None
     check_key(backup_dir.where, backup_dir.open_file, meta.files, cipher)
 
 
-def _relevant(name: str, meta: BackupMeta | None, findings: Sequence[Finding]) -> Iterator[Finding]:
-    """What is wrong with a backup and its files; what lies beside them does not matter."""
-    relevant = {META_NAME, *(file.name for file in meta.files)} if meta else {META_NAME}
-    for finding in findings:
-        if finding.file in relevant:
-            yield Finding(f"{name}/{finding.file}", finding.offset, finding.what)
-
-
 def _layered(
-    links: Sequence[_Link], usable: Sequence[KeySet], *, is_raw: bool
+    links: Sequence[LoadedBackup], usable: Sequence[KeySet], *, is_raw: bool
 ) -> Iterator[LayeredFile]:
     number = 0
     for layer, (link, keys) in enumerate(zip(links, usable, strict=True)):

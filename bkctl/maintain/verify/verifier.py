@@ -34,7 +34,7 @@ from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog.chain_coverage import ChainSoFar, read_links
+from bkctl.repository.catalog.chain_coverage import ChainSoFar
 from bkctl.repository.catalog.listing import (
     Catalog,
     RootBackupDir,
@@ -42,6 +42,7 @@ from bkctl.repository.catalog.listing import (
     read_catalog,
     root_name,
 )
+from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.missing_files import find_lacking
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
@@ -325,7 +326,7 @@ class Verifier:
         """What a chain comes to; each backup is put in once for all that build on it."""
         known = sum(each.name in self._so_far for each in chain)
         so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
-        for link in read_links(self._storage, chain[known:]):
+        for link in load_chain(self._storage, chain[known:]).links:
             so_far = self._so_far[link.name] = so_far.then(link)
         return so_far
 

@@ -11,7 +11,7 @@ do not say what they covered count as covering what they were asked for.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial, reduce
 
 from msgspec import Struct
@@ -33,9 +33,6 @@ from bkctl.repository.backupmeta.key_set import (
     UncoveredKeys,
 )
 from bkctl.repository.backupmeta.meta import BackupMeta
-from bkctl.repository.catalog.listing import open_backup
-from bkctl.repository.catalog.summary import BackupSummary
-from bkctl.storage.base import Storage, read_many
 from bkctl.store.datadir.store_ident import API_V2
 
 _OWN_WRITER = "bkctl "
@@ -273,17 +270,3 @@ def _hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
 
 def _shown(keys: KeyRange) -> str:
     return f"keys {keys.start_key.hex().upper()} to {keys.end_key.hex().upper() or 'the end'}"
-
-
-def read_links(storage: Storage, chain: Iterable[BackupSummary]) -> list[ChainLink]:
-    """Read what the backups of a chain say of the keys they covered.
-
-    Raises UsageError or CorruptionError where one cannot be read, StorageError.
-    """
-
-    def read(backup: BackupSummary) -> ChainLink:
-        backup_dir = open_backup(storage, backup.name)
-        meta, report = backup_dir.read_meta(), backup_dir.read_report()
-        return link_of(backup_dir, meta, report, backup.facts.window)
-
-    return read_many(read, chain)

@@ -23,12 +23,10 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.repository.catalog.chain_coverage import ChainLink, chain_coverage, link_of
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import family_of_file
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.storage.base import read_many
 from bkctl.store.datadir.snapshot_files import ViewFiles
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
@@ -54,19 +52,14 @@ class ChainRecords:
         self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
     ) -> None:
         """Read what the backups consist of; raises as `BackupDir.load_meta` does."""
-
-        def describe(name: str) -> tuple[BackupDir, BackupMeta, ChainLink]:
-            backup_dir = open_backup(storage, name)
-            meta, report = backup_dir.read_meta(), backup_dir.read_report()
-            return backup_dir, meta, link_of(backup_dir, meta, report, None)
-
-        described = read_many(describe, names)
-        usable = chain_coverage([link for _, _, link in described]).usable
+        chain = load_chain(storage, list(names))
         self._layers = [
             _RecordLayer(
-                backup_dir, {f.name: f for f in meta.files if family_of_file(f) == family}, keys
+                backup.backup_dir,
+                {file.name: file for file in backup.meta.files if family_of_file(file) == family},
+                usable,
             )
-            for (backup_dir, meta, _), keys in zip(described, usable, strict=True)
+            for backup, usable in zip(chain.backups, chain.coverage.usable, strict=True)
         ]
         self._tables = _ChainTables(self._layers, family, cipher)
 

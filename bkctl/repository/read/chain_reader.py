@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
@@ -24,26 +24,21 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
-    ChainLink,
-    chain_coverage,
-    link_of,
 )
 from bkctl.repository.catalog.file_stats import family_of_file
 from bkctl.repository.catalog.listing import (
     RootBackupDir,
     backup_folders,
-    open_backup,
     read_catalog,
     root_name,
     skipped_warning,
 )
-from bkctl.repository.catalog.summary import BackupSummary, summarize
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_backup, load_chain
 from bkctl.repository.read.backup_reader import (
     BackupSnapshot,
     RawSnapshot,
@@ -55,7 +50,7 @@ from bkctl.repository.read.backup_reader import (
 )
 from bkctl.repository.read.table_key_ranges import tables_at_end
 from bkctl.repository.read.table_lookup import ChainTables
-from bkctl.storage.base import NotFoundError, Storage, read_many
+from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
@@ -92,19 +87,6 @@ class Answer(Struct, frozen=True):
     expiry: int = 0
 
 
-class _Layer(Struct, frozen=True):
-    """One backup of the chain; `summary` is None where it was not needed so far.
-
-    `sha256` is backupmeta's.
-    """
-
-    sha256: bytes
-    backup_dir: BackupDir
-    meta: BackupMeta
-    report: Report | None
-    summary: BackupSummary | None = None
-
-
 class ChainReader:
     """Answers what keys were at a chain's end; `passed_over` names newer, damaged backups.
 
@@ -113,17 +95,17 @@ class ChainReader:
 
     def __init__(
         self,
-        storage: Storage,
-        layers: Sequence[_Layer],
+        chain: LoadedChain,
         cipher: Cipher | None = None,
         passed_over: tuple[str, ...] = (),
         warnings: tuple[str, ...] = (),
     ) -> None:
-        self._storage, self._layers, self._cipher = storage, layers, cipher
+        layers = chain.backups
+        self._chain, self._layers, self._cipher = chain, layers, cipher
         self.passed_over, self.warnings = passed_over, warnings
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
-        self.sha256 = hashlib.sha256(b"".join(layer.sha256 for layer in layers)).hexdigest()
+        self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
         """Another one where one of the backups was taken anew under its name."""
         self._contents = [self._contents_of(layer) for layer in layers]
 
@@ -142,7 +124,7 @@ class ChainReader:
         """The files of all backups of the chain."""
         return (file for layer in self._layers for file in layer.meta.files)
 
-    def _contents_of(self, layer: _Layer) -> Versions:
+    def _contents_of(self, layer: LoadedBackup) -> Versions:
         meta, where = layer.meta, layer.backup_dir.where
         files = [each if each.cf else replace(each, cf=family_of_file(each)) for each in meta.files]
         if not meta.is_raw_kv:
@@ -249,14 +231,10 @@ class ChainReader:
     def _usable_layers(self) -> list[tuple[Versions, KeySet]]:
         return list(zip(self._contents, self.coverage.usable, strict=True))
 
-    @cached_property
+    @property
     def coverage(self) -> ChainCoverage:
-        """Which keys the chain is whole for."""
-        return chain_coverage(read_many(self._link, self._layers))
-
-    def _link(self, layer: _Layer) -> ChainLink:
-        summary = layer.summary or summarize(self._storage, layer.backup_dir)
-        return link_of(layer.backup_dir, layer.meta, layer.report, summary.facts.window)
+        """The keys that the chain can restore."""
+        return self._chain.coverage
 
     def _why_not(self, raw_key: bytes) -> str:
         report = self._layers[0].report if self.is_partial else None
@@ -306,21 +284,17 @@ def open_chain(
         is_clear = at is None and store_id is None
         lone = _lone_backup(storage, name) if is_clear else None
         if lone is not None:
-            return ChainReader(storage, [lone], cipher)
+            return ChainReader(LoadedChain(storage, [lone]), cipher)
         catalog = read_catalog(storage)
         chain = catalog.resolve(name, at, prefer_whole=True, store_id=store_id)
-
-        def describe(summary: BackupSummary) -> _Layer:
-            return _layer(open_backup(storage, summary.name), summary)
-
         passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id)
-        return ChainReader(storage, read_many(describe, chain), cipher, passed_over, warnings)
+        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 
 
-def _lone_backup(storage: Storage, name: str | None) -> _Layer | None:
+def _lone_backup(storage: Storage, name: str | None) -> LoadedBackup | None:
     """The backup that is meant, if that is clear without the others, and it needs none of them."""
     try:
         if name not in (None, LATEST):
@@ -328,7 +302,7 @@ def _lone_backup(storage: Storage, name: str | None) -> _Layer | None:
             backup_dir = None if name == root_name(storage) else BackupDir(storage, name)
         else:
             backup_dir = _only_backup(storage)
-        layer = None if backup_dir is None else _layer(backup_dir)
+        layer = None if backup_dir is None else load_backup(backup_dir)
     except UsageError:
         return None  # the catalogue knows what to say
     if layer is None or layer.meta.start_version:
@@ -346,11 +320,3 @@ def _only_backup(storage: Storage) -> BackupDir | None:
     if len(names) > 1 or storage.stat(META_NAME) is not None:
         return None
     return BackupDir(storage, names[0])
-
-
-def _layer(backup_dir: BackupDir, summary: BackupSummary | None = None) -> _Layer:
-    """Read what a backup consists of; CorruptionError where a bit of that may be another one."""
-    stored, report = backup_dir.load_meta(), backup_dir.read_report()
-    if what := stored.damage(report):
-        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: {what}")
-    return _Layer(stored.sha256, backup_dir, stored.meta, report, summary)

@@ -6,7 +6,7 @@ import os
 import random
 import shutil
 import signal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 
@@ -15,7 +15,7 @@ import pytest
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verifier import Against, Verification, Verifier
-from bkctl.repository.catalog.chain_coverage import ChainLink, read_links
+from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import parse_storage
@@ -301,12 +301,11 @@ def test_what_many_build_on_is_read_once(
         backup(sample_store.path, tmp_path, start_ts=start_ts, end_ts=end_ts, name=f"b{number}")
     read: list[str] = []
 
-    def read_and_tell(storage: Storage, chain: Iterable[BackupSummary]) -> list[ChainLink]:
-        links = read_links(storage, chain)
-        read.extend(link.name for link in links)
-        return links
+    def load_and_record(storage: Storage, chain: list[BackupSummary]) -> LoadedChain:
+        read.extend(each.name for each in chain)
+        return load_chain(storage, chain)
 
-    monkeypatch.setattr("bkctl.maintain.verify.verifier.read_links", read_and_tell)
+    monkeypatch.setattr("bkctl.maintain.verify.verifier.load_chain", load_and_record)
     with Verifier(parse_storage(str(tmp_path)), Level.SIZE, 1) as verifier:
         names = verifier.all_names()
         assert {verifier.verify(name, Quiet()).status for name in names} == {"ok"}

@@ -255,10 +255,8 @@ def print_plans(folder: Path, regions: int, stores: Sequence[int]) -> None:
         write_map(map_file, regions, count)
         print(f"{count:,} stores, a map of {regions:,} regions: {_mib(map_file.stat().st_size)}")
         if count == stores[0]:
-            print(
             cost = run("tests.system.scale.simulate", "--load", str(map_file))[0]
             print(f"  json.load alone: {cost}")
-            )
             for output in ("--json", "--csv", ""):
                 args = ["ranges", "--region-map", str(map_file), *filter(None, [output])]
                 print(f"  ranges {output or 'table'}, all regions: {run('bkctl', *args)[0]}")

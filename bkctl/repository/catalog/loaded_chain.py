@@ -1,0 +1,93 @@
+"""Load the metadata of a backup chain, check it for corruption, and compute its coverage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+
+from msgspec import Struct
+
+from bkctl.errors import CorruptionError
+from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.meta import BackupMeta
+from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.chain_coverage import (
+    ChainCoverage,
+    ChainLink,
+    chain_coverage,
+    link_of,
+)
+from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.summary import BackupSummary, summarize
+from bkctl.storage.base import Storage, read_many
+
+
+class LoadedBackup(Struct, frozen=True):
+    """The metadata and the report of one backup. A backup that br took has no report."""
+
+    backup_dir: BackupDir
+    stored: StoredMeta
+    report: Report | None
+
+    @property
+    def name(self) -> str:
+        return self.backup_dir.name
+
+    @property
+    def meta(self) -> BackupMeta:
+        return self.stored.meta
+
+
+class LoadedChain:
+    """The backups of a chain, oldest first. Their coverage is computed when it is first needed."""
+
+    def __init__(
+        self,
+        storage: Storage,
+        backups: Sequence[LoadedBackup],
+        summaries: Iterable[BackupSummary] = (),
+    ) -> None:
+        self._storage, self.backups = storage, tuple(backups)
+        self._summaries = {summary.name: summary for summary in summaries}
+
+    @cached_property
+    def links(self) -> list[ChainLink]:
+        """The keys that each backup covers."""
+        return read_many(self._read_link, self.backups)
+
+    @cached_property
+    def coverage(self) -> ChainCoverage:
+        """The keys that the chain as a whole can restore."""
+        return chain_coverage(self.links)
+
+    def _read_link(self, backup: LoadedBackup) -> ChainLink:
+        summary = self._summaries.get(backup.name) or summarize(self._storage, backup.backup_dir)
+        return link_of(backup.backup_dir, backup.meta, backup.report, summary.facts.window)
+
+
+def load_backup(backup_dir: BackupDir) -> LoadedBackup:
+    """Read a backup's metadata and report, and check the metadata against the recorded SHA-256.
+
+    Raise CorruptionError, UsageError if the backup is missing or incomplete, or StorageError.
+    """
+    stored, report = backup_dir.load_meta(), backup_dir.read_report()
+    if problem := stored.damage(report):
+        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: {problem}")
+    return LoadedBackup(backup_dir, stored, report)
+
+
+def load_chain(
+    storage: Storage,
+    backups: Sequence[BackupSummary | str],
+    load: Callable[[BackupDir], LoadedBackup | None] = load_backup,
+) -> LoadedChain:
+    """Load a chain from the summaries or the names of its backups, oldest first.
+
+    Raise as `load_backup` does. A caller that collects all problems instead passes its own `load`;
+    a backup for which that returns None is left out.
+    """
+    names = [each if isinstance(each, str) else each.name for each in backups]
+    loaded = read_many(lambda name: load(open_backup(storage, name)), names)
+    summaries = (each for each in backups if not isinstance(each, str))
+    return LoadedChain(storage, [each for each in loaded if each is not None], summaries)
