@@ -1,4 +1,4 @@
-# bkctl's doors: each target makes its own .venv where there is none.
+# Each target creates the virtual environment .venv if it does not exist.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
@@ -15,27 +15,27 @@ $(STAMP): pyproject.toml
 	$(BIN)/python -m compileall -q bkctl examples tests
 	touch $(STAMP)
 
-azurite: $(AZURITE)/node_modules/.bin/azurite-blob  ## the emulator of Azure for tests, from npm
+azurite: $(AZURITE)/node_modules/.bin/azurite-blob  ## install the Azure Blob Storage emulator for tests
 
 $(AZURITE)/node_modules/.bin/azurite-blob:
 	npm install --silent --no-audit --no-fund --no-save --ignore-scripts \
 		--prefix "$(AZURITE)" azurite@3.35.0
 
-demo: $(STAMP)  ## sample store, plan, backup, verify, restore
+demo: $(STAMP)  ## back up a sample store, read a row and export a table
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
 
-# Bytecode is kept, whatever the caller's settings say: tests start a thousand processes.
-test: $(STAMP)  ## the quick tests, most of them: some three minutes
+# Bytecode caching is always enabled, because the tests start about a thousand processes.
+test: $(STAMP)  ## run the quick tests (about three minutes)
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m "not thorough"
 
-# Four at a time on any machine: they wait as much as they compute.
-thorough: $(STAMP)  ## the others, which run whole backups, clusters and clouds
+# These tests spend much of their time waiting, so four run at once on any machine.
+thorough: $(STAMP)  ## run the slower tests: complete backups, clusters and cloud emulators
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -m thorough -n 4
 
-soak: $(STAMP)  ## all of them with every combination and many more random rounds; hours
+soak: $(STAMP)  ## run all tests with every combination and more random rounds (hours)
 	BKCTL_SOAK=1 $(BIN)/pytest
 
-check: format lint types imports test thorough  ## what CI runs
+check: format lint types imports test thorough  ## run everything that CI runs
 
 format: $(STAMP)
 	$(BIN)/ruff format --check .
@@ -49,29 +49,29 @@ types: $(STAMP)
 imports: $(STAMP)
 	$(BIN)/lint-imports
 
-bench: $(STAMP)  ## measure backup speed here, every codec; BENCH="--runs 5" for more
+bench: $(STAMP)  ## measure backup speed with every codec; add options with BENCH="--runs 5"
 	$(BIN)/bkctl bench --codec all $(BENCH)
 
-bench-docs: $(STAMP)  ## make the benchmark page's tables and chart from docs/benchmark.json
+bench-docs: $(STAMP)  ## generate the benchmark page's tables and chart from docs/benchmark.json
 	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \
 		--page docs/benchmark.md >/dev/null
 
-reference: $(STAMP)  ## write docs/reference.md from what --help says
+reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference
 
-# The machine that the file is for: x86_64 or aarch64.
+# The CPU architecture of the rescue file: x86_64 or aarch64.
 MACHINE ?= x86_64
-# Only for Python 3.MINOR, which is a fifth of the time and of the size.
+# Set MINOR to build only for Python 3.MINOR, which takes a fifth of the time and size.
 MINOR ?=
 PEX_VENV := .pex-venv
 
-rescue:  ## dist/bkctl.pex: all of bkctl in one file, for a host without network
+rescue:  ## build dist/bkctl.pex, a single file for hosts without network access
 	$(PYTHON) -m venv $(PEX_VENV)
 	$(PEX_VENV)/bin/pip install --quiet 'pex==2.105.2' 'packaging>=24'
 	$(PEX_VENV)/bin/python -m examples.rescue.pack $(MACHINE) dist/bkctl.pex $(addprefix --minor=,$(MINOR))
 	rm -rf $(PEX_VENV)
 
-# Code that an older generator made runs with the protobuf of its major version and of the next.
+# Generated code supports the protobuf runtime of its own major version and of the next one.
 PROTO_VENV := .proto-venv
 GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_service.proto)
 

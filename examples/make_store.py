@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Makes a sample store: tables of rows with several versions, deletes, rollbacks and locks.
+"""Create a sample store whose rows have several versions, deletes, rollbacks and locks.
 
     python examples/make_store.py DIR [--rows N] [--seed S] [--locked]
 
-DIR becomes the RocksDB directory, DIR.regions.json its region map. The same rows and seed give the
-same store. Exit codes: 0 made, 2 DIR is there already or an option is bad.
+DIR becomes the RocksDB directory, and DIR.regions.json its Region map. The same row count and seed
+always produce the same store. The exit code is 2 if DIR already exists or an option is invalid.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ try:
     from bkctl.errors import UsageError
     from examples.tikv_store import CLUSTER_ID, TikvStore
 except ModuleNotFoundError as error:
-    advice = "run `make demo` once, then take .venv/bin/python"
-    raise SystemExit(f"make_store: {error.name} is not installed here; {advice}") from None
+    advice = "Run `make demo` once, and then use .venv/bin/python"
+    raise SystemExit(f"make_store: {error.name} is not installed. {advice}") from None
 
 STORE_ID = 1
 TABLE_ID = 100
@@ -38,7 +38,7 @@ _FIRST_REGION_ID, _REGION_ID_STEP = 2, 4
 
 
 class Transactions(Protocol):
-    """The part of a store that a sample needs; tests run it on a model of one, too."""
+    """The transaction operations that the sample needs. Tests also implement them with a model."""
 
     def must_prewrite_put(
         self, raw_key: bytes, value: bytes, primary: bytes, start_ts: int
@@ -54,18 +54,18 @@ class Transactions(Protocol):
     def must_acquire_pessimistic_lock(
         self, raw_key: bytes, primary: bytes, start_ts: int, for_update_ts: int
     ) -> None:
-        """Leave a pessimistic lock."""
+        """Acquire a pessimistic lock."""
 
     def must_commit(self, raw_key: bytes, start_ts: int, commit_ts: int) -> None:
-        """Commit what is prewritten."""
+        """Commit a prewritten key."""
 
     def must_rollback(self, raw_key: bytes, start_ts: int, protected: bool = False) -> None:
-        """Roll back what is prewritten."""
+        """Roll back a prewritten key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """What a backup should report; `bytes` are those of raw keys and values."""
+    """The key-value pair count and the bytes of keys and values that a backup should report."""
 
     kvs: int
     bytes: int
@@ -73,7 +73,7 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """What backups of a sample store should count."""
+    """The counts that the full and incremental backups of a sample store should report."""
 
     full_at_mid: Counts
     full_at_end: Counts
@@ -82,29 +82,31 @@ class Made:
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """A transaction on one row at one of evenly spread moments."""
+    """A transaction that changes one row."""
 
     raw_key: bytes
     kind: str
 
 
 def row_key(table_id: int, row_id: int) -> bytes:
-    """A table row's raw key as TiDB has it: `t`, table id, `_r`, row id, both sign-flipped."""
+    """Return TiDB's key of a row: `t`, the table ID, `_r` and the row ID."""
     table, row = (number ^ _SIGN_BIT for number in (table_id, row_id))
     return b"t" + table.to_bytes(8, "big") + b"_r" + row.to_bytes(8, "big")
 
 
 def make_store(path: Path, rows: int, seed: int, is_locked: bool = False) -> Made:
-    """Make the store `path` and the region map `path`.regions.json.
+    """Create the store at `path` and its Region map at `path`.regions.json.
 
-    UsageError if either is there already, or if there are fewer rows than regions.
+    Raises UsageError if either already exists, or if there are fewer rows than Regions.
     """
     region_map = region_map_of(path)
     for target in (path, region_map):
         if target.exists():
-            raise UsageError(f"{target} is there already; remove it or name another directory")
+            raise UsageError(f"{target} already exists. Remove it or use another path")
     if rows < REGIONS:
-        raise UsageError(f"{rows} rows are too few for {REGIONS} regions; make at least {REGIONS}")
+        raise UsageError(
+            f"{rows} rows are too few for {REGIONS} Regions. Use --rows {REGIONS} or more"
+        )
     with TikvStore(path, STORE_ID) as store:
         store.set_regions(_regions(rows))
         store.write_region_map(region_map)
@@ -115,15 +117,16 @@ def make_store(path: Path, rows: int, seed: int, is_locked: bool = False) -> Mad
 
 
 def region_map_of(path: Path) -> Path:
-    """Where the region map of a sample store lies."""
+    """Return the path of the Region map of the sample store at `path`."""
     return path.parent / f"{path.name}.regions.json"
 
 
 def populate(store: Transactions, rows: int, seed: int, is_locked: bool = False) -> Made:
-    """Run the sample's transactions: every row is put before MID_TS, many change until END_TS.
+    """Run the sample's transactions, and return the counts that backups should report.
 
-    Behind END_TS come versions that no sample backup may show. A lock that blocks nobody always
-    stays; `is_locked` leaves an unresolved put in the second hour too.
+    Every row is inserted before MID_TS, and many rows change before END_TS. Some versions are
+    committed after END_TS and must not appear in a backup. One pessimistic lock, which blocks no
+    backup, always remains. If `is_locked` is set, an unresolved prewrite remains too.
     """
     rng = random.Random(seed)
     keys = _row_keys(rows)
@@ -143,7 +146,7 @@ def populate(store: Transactions, rows: int, seed: int, is_locked: bool = False)
 
 
 def _row_keys(rows: int) -> list[bytes]:
-    """Rows of four tables, in key order."""
+    """Return the row keys of four tables, in key order."""
     per_table = -(-rows // 4)
     return [row_key(TABLE_ID + row // per_table, row % per_table) for row in range(rows)]
 
@@ -161,9 +164,10 @@ def _run(
     live: dict[bytes, int],
     rng: random.Random,
 ) -> dict[bytes, int]:
-    """Run steps at moments in (after_ts, until_ts]; gives each changed row's last value length.
+    """Run `steps` at timestamps in (after_ts, until_ts], and return the changed rows' value
+    lengths.
 
-    Value lengths of rows that are there are kept in `live`. A delete counts as changed, with 0.
+    A deleted row has the length 0. `live` is updated with the value lengths of all existing rows.
     """
     changed: dict[bytes, int] = {}
     interval = (until_ts - after_ts) // len(steps)
@@ -188,7 +192,7 @@ def _run(
 
 
 def _value(rng: random.Random) -> bytes:
-    """One value in eight is too long for a write record."""
+    """Return a random value. One value in eight is too long to be stored in its write record."""
     size = rng.randint(256, 1024) if rng.random() < 0.125 else rng.randint(16, 160)
     return rng.randbytes(size // 2).hex().encode().ljust(size, b".")
 
@@ -225,11 +229,11 @@ def _shown(counts: Counts) -> str:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the program; gives its exit code."""
+    """Run the program and return its exit code."""
     parser = argparse.ArgumentParser(description="Make a sample store, and its region map.")
-    parser.add_argument("path", metavar="DIR", type=Path, help="directory to make")
-    parser.add_argument("--rows", type=int, default=5000, help="rows to put (default 5000)")
-    parser.add_argument("--seed", type=int, default=1, help="of the random numbers (default 1)")
+    parser.add_argument("path", metavar="DIR", type=Path, help="the directory to create")
+    parser.add_argument("--rows", type=int, default=5000, help="number of rows (default 5000)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed (default 1)")
     parser.add_argument("--locked", action="store_true", help="leave an unresolved prewrite")
     options = parser.parse_args(arguments)
     try:

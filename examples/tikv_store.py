@@ -1,4 +1,4 @@
-"""Makes small stores as TiKV would leave them: transactions in, RocksDB records out.
+"""Build small RocksDB stores in TiKV's format by running transactions on them.
 
     family    key                                        value
     default   01 01                                      StoreIdent
@@ -8,9 +8,10 @@
     write     z memcomparable(raw key) ~commit_ts        a write record
     raft      01 03 region id (8, BE) 01                 RegionLocalState
 
-A prewrite leaves a lock, with the value in it or, if long, in `default`. A commit turns the lock
-into a write record. Source: TiKV's txn_types (`Lock`, `Write`) and the tests of its transactions,
-whose names the methods carry.
+A prewrite creates a lock. A short value is stored in the lock, and a long value in the `default`
+column family. A commit replaces the lock with a write record. The formats are those of TiKV's
+txn_types (`Lock`, `Write`), and the methods are named after the helpers of TiKV's transaction
+tests.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _CONF_VER = 5
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """One record to put, or to delete where `value` is None."""
+    """One key-value pair to put, or a key to delete if `value` is None."""
 
     family: str
     key: bytes
@@ -48,7 +49,7 @@ class _Change:
 
 @dataclass(frozen=True, slots=True)
 class _HeldLock:
-    """What a commit or rollback needs of a lock; `lock_type` is `P`, `D`, `L` or `S`."""
+    """The fields of a lock that a commit or rollback needs. `lock_type` is `P`, `D`, `L` or `S`."""
 
     lock_type: bytes
     start_ts: int
@@ -57,7 +58,7 @@ class _HeldLock:
 
 @dataclass(frozen=True, slots=True)
 class _SampleRegion:
-    """A region with encoded bounds, led by this store."""
+    """A Region with encoded start and end keys, whose leader is on this store."""
 
     id: int
     start_key: bytes
@@ -66,10 +67,10 @@ class _SampleRegion:
 
 
 class TikvStore:
-    """A store in the RocksDB directory `path`, made if it is not there; a context manager.
+    """A context manager for a store in the RocksDB directory `path`, which is created if needed.
 
-    Every operation is one atomic write and reaches the write-ahead log before the method returns,
-    except within `batched()`. Operations that TiKV would refuse raise UsageError.
+    Every operation is one atomic write that reaches the WAL before the method returns, except
+    within `batched()`. Operations that TiKV would reject raise UsageError.
     """
 
     def __init__(
@@ -112,7 +113,9 @@ class TikvStore:
         txn_size: int = 0,
         for_update_ts: int = 0,
     ) -> None:
-        """Prewrite a put; `ttl` is in milliseconds, `secondaries` count for async commit only."""
+        """Prewrite a put. `ttl` is in milliseconds, and `secondaries` apply
+        only to async commit.
+        """
         is_short = len(value) <= SHORT_VALUE_MAX
         fields = _short_value(value) if is_short else b""
         fields += _u64_field(b"f", for_update_ts) + _u64_field(b"t", txn_size)
@@ -134,18 +137,18 @@ class TikvStore:
     def must_prewrite_lock(
         self, raw_key: bytes, primary: bytes, start_ts: int, *, ttl: int = 3000
     ) -> None:
-        """Prewrite a Lock: the key is read for update, its value stays."""
+        """Prewrite a Lock record, which locks the key without changing its value."""
         self._write(self._lock(raw_key, b"L", primary, start_ts, ttl))
 
     def must_acquire_pessimistic_lock(
         self, raw_key: bytes, primary: bytes, start_ts: int, for_update_ts: int, *, ttl: int = 3000
     ) -> None:
-        """Lock a key before its value is known; a prewrite of the same transaction follows."""
+        """Acquire a pessimistic lock, as a transaction does before it prewrites the key."""
         fields = _u64_field(b"f", for_update_ts)
         self._write(self._lock(raw_key, b"S", primary, start_ts, ttl, fields))
 
     def shared_lock(self, raw_key: bytes, payload: bytes = b"\x00") -> None:
-        """Leave a shared lock's record, `H` and any payload: backups read nothing of it."""
+        """Write a shared lock: the type `H`, followed by a payload that backups do not parse."""
         self._check_unlocked(raw_key)
         self._write(_Change("lock", _data_key(raw_key), b"H" + payload))
 
@@ -165,10 +168,10 @@ class TikvStore:
         )
 
     def must_rollback(self, raw_key: bytes, start_ts: int, protected: bool = False) -> None:
-        """Take a transaction's lock and value away, and leave a Rollback record at its start_ts.
+        """Remove a transaction's lock and value, and write a Rollback record at its start_ts.
 
-        If another transaction committed at that very timestamp, its record stays: a protected
-        rollback marks it as overlapped, with the next newer put or delete as the GC fence.
+        If another transaction committed at that same timestamp, its record is kept. A protected
+        rollback then marks it as overlapped, with the next newer put or delete as the GC fence.
         """
         changes = []
         lock = self._held_lock(raw_key)
@@ -187,9 +190,10 @@ class TikvStore:
         self._write(*changes)
 
     def collect_garbage(self, raw_key: bytes, safe_point: int) -> None:
-        """Remove what no reader at or after `safe_point` sees of a key, as TiKV's GC does.
+        """Remove the versions of a key that TiKV's GC would remove at `safe_point`.
 
-        That is all below the newest put or delete up to there, and that one too if it is a delete.
+        These are all versions older than the newest put or delete at the safe point, and that
+        version too if it is a delete.
         """
         self._drain()
         write, is_decided = self._families["write"], False
@@ -207,23 +211,24 @@ class TikvStore:
         self._write(*changes)
 
     def put_raw(self, raw_key: bytes, value: bytes | None, cf: str = "default") -> None:
-        """Put a raw pair, API V1; None deletes it."""
+        """Put a RawKV (API V1) key-value pair, or delete the key if `value` is None."""
         self._write(_Change(cf, b"z" + raw_key, value))
 
     def write_record(self, raw_key: bytes, commit_ts: int, record: bytes) -> None:
-        """Put any bytes as the write record of a version."""
+        """Store arbitrary bytes as the write record of a version."""
         self._write(_Change("write", _versioned_key(raw_key, commit_ts), record))
 
     def default_record(self, raw_key: bytes, start_ts: int, value: bytes) -> None:
-        """Put a value into `default` by itself, whether a write record refers to it or not."""
+        """Put a value into the `default` column family, without a write record."""
         self._write(_Change("default", _versioned_key(raw_key, start_ts), value))
 
     def set_regions(
         self, regions: Sequence[tuple[int, bytes, bytes, int]], is_raw: bool = False
     ) -> None:
-        """Give the store its regions, all led by it: (id, raw start, raw end, epoch version).
+        """Replace the store's Regions. Each is a tuple of ID, start key, end key and epoch version.
 
-        Bounds are stored memcomparable, or as they are for a raw store; an empty end is infinity.
+        The keys are stored in memcomparable format, or unchanged for a RawKV store. An empty end
+        key means that the Region has no upper bound.
         """
         old = [_Change("raft", _region_state_key(region.id), None) for region in self._regions]
         self._regions = [
@@ -237,14 +242,14 @@ class TikvStore:
         self._write(*old, *new)
 
     def write_region_map(self, path: Path) -> None:
-        """Write the regions last set as PD's API gives them: compact JSON."""
+        """Write the store's Regions to `path` in the JSON format of PD's API."""
         regions = [_pd_region(region, self.store_id) for region in self._regions]
         region_map = {"count": len(regions), "regions": regions}
         path.write_text(json.dumps(region_map, separators=(",", ":")) + "\n")
 
     @contextmanager
     def batched(self) -> Iterator[None]:
-        """Within it, operations are gathered and written some thousands at a time."""
+        """Buffer the operations in this context, and write them in batches of a few thousand."""
         self._is_batched = True
         try:
             yield
@@ -253,19 +258,19 @@ class TikvStore:
             self._drain()
 
     def flush(self) -> None:
-        """Write all families' memtables to SST files."""
+        """Flush the memtables of all column families to SST files."""
         self._drain()
         for family in self._families.values():
             family.flush()
 
     def compact(self) -> None:
-        """Flush, and compact all families."""
+        """Flush and compact all column families."""
         self.flush()
         for family in self._families.values():
             family.compact_range(None, None)
 
     def close(self) -> None:
-        """Close the store (twice is fine); its directory holds only what RocksDB itself writes."""
+        """Close the store and remove rocksdict's own settings file. A second call does nothing."""
         if not self._families:
             return
         self._drain()
@@ -317,7 +322,7 @@ class TikvStore:
         return _Change("lock", _data_key(raw_key), head + fields)
 
     def _check_unlocked(self, raw_key: bytes, start_ts: int | None = None) -> None:
-        """Refuse a key that is locked, but by the transaction of `start_ts` itself."""
+        """Raise UsageError if a transaction other than that of `start_ts` has locked the key."""
         if self._get("lock", _data_key(raw_key)) is None:
             return
         lock = self._held_lock(raw_key)
@@ -325,7 +330,9 @@ class TikvStore:
             raise UsageError(f"key {raw_key.hex().upper()} is locked; commit or roll back first")
 
     def _next_version_ts(self, raw_key: bytes, commit_ts: int) -> int:
-        """The commit_ts of the nearest put or delete above `commit_ts`; 0 if there is none."""
+        """Return the commit_ts of the first put or delete after `commit_ts`, or
+        0 if there is none.
+        """
         self._drain()
         own_key = _versioned_key(raw_key, commit_ts)
         newer_ts = 0
@@ -339,7 +346,7 @@ class TikvStore:
 
 
 def _options() -> rocksdict.Options:
-    """As TiKV sets RocksDB up, where it shows in the files: old table format, lz4, crc32c."""
+    """Return the RocksDB options that determine TiKV's file format: version 2, LZ4 and CRC32C."""
     table = rocksdict.BlockBasedOptions()
     table.set_format_version(2)
     table.set_checksum_type(rocksdict.ChecksumType.crc32c())
@@ -398,7 +405,7 @@ def _region_state_key(region_id: int) -> bytes:
 
 
 def _region_state(region: _SampleRegion, store_id: int) -> bytes:
-    """RegionLocalState {2: Region}; the state Normal is 0 and so left out."""
+    """Encode a RegionLocalState. Its state is Normal, which is 0 and is therefore omitted."""
     body = _number(1, region.id)
     body += _message(2, region.start_key) if region.start_key else b""
     body += _message(3, region.end_key) if region.end_key else b""

@@ -1,4 +1,4 @@
-"""Fixtures that all rooms' tests share: a sample store, copies of shared stores, damage."""
+"""Fixtures for all tests: a sample store, copies of shared stores, and file corruption."""
 
 from __future__ import annotations
 

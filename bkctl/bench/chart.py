@@ -1,4 +1,4 @@
-"""A benchmark's findings as a chart: full backups, MB/s of plain data, an SVG by itself."""
+"""Draw the full-backup throughput of a benchmark as a standalone SVG bar chart."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from bkctl.bench.results import BKCTL, FULL, Findings, Result
 _WIDTH, _LEFT, _RIGHT = 840, 250, 70
 _BAR, _GAP, _TOP, _BOTTOM = 15, 12, 64, 40
 _TICKS = 5
-# One worker, several: distinguishable in grey and for the colour-blind.
+# Each pair is for one worker and for several. The colours are distinguishable in grayscale and for
+# colour-blind readers.
 _COLOURS = {BKCTL: ("#7db3dd", "#1f6fb2"), "refscan": ("#f2bf80", "#d97d0d")}
 _OTHER = ("#c4c4c4", "#8a8a8a")
 
@@ -26,7 +27,9 @@ class _Bar(Struct, frozen=True):
 
 
 def draw(findings: Findings) -> str:
-    """The chart; bars are medians, the line on each shows from the slowest to the fastest run."""
+    """Return the SVG chart. Each bar is a median, and its line spans the slowest to the fastest
+    run.
+    """
     groups = list(_groups(findings))
     bars = [bar for _, group in groups for bar in group]
     height = _TOP + _BOTTOM + len(bars) * _BAR + len(groups) * _GAP
@@ -46,7 +49,7 @@ def draw(findings: Findings) -> str:
         middle = y + len(group) * _BAR / 2 + 4
         out.append(f'<text x="12" y="{middle:.1f}" font-weight="bold">{escape(name)}</text>')
         for bar in group:
-            out += _drawn(bar, y, scale)
+            out += _draw_bar(bar, y, scale)
             y += _BAR
         y += _GAP
     return "\n".join([*out, "</svg>", ""])
@@ -90,7 +93,7 @@ def _axis(top: float, scale: float, height: int) -> Iterator[str]:
     )
 
 
-def _drawn(bar: _Bar, y: float, scale: float) -> Iterator[str]:
+def _draw_bar(bar: _Bar, y: float, scale: float) -> Iterator[str]:
     middle = y + _BAR / 2 - 1
     end = _LEFT + bar.median * scale
     low, high = _LEFT + bar.low * scale, _LEFT + bar.high * scale
@@ -109,7 +112,7 @@ def _drawn(bar: _Bar, y: float, scale: float) -> Iterator[str]:
 
 
 def _round_up(value: float) -> float:
-    """The next number of the form 1, 2 or 5 times a power of ten."""
+    """Round `value` up to the next number that is 1, 2 or 5 times a power of ten."""
     step = 1.0
     while step < value:
         step *= 10

@@ -1,11 +1,13 @@
-"""Who runs in a benchmark: bkctl, and the peers that are found on the machine.
+"""Define the commands that a benchmark runs: bkctl, and the other tools ("peers") that are
+installed.
 
     refscan   the same backup by librocksdb in C++: $REFSCAN, or on the PATH
     ldb       RocksDB's own backup of the whole directory (Debian: rocksdb-tools)
     tar       an archive of the whole directory, by tar and zstd
 
-Opening a RocksDB writes into its directory, so refscan and ldb get one of their own, made anew for
-each run: links to the SST files, copies of the rest. bkctl and tar read the store itself.
+Opening a RocksDB database writes to its directory, so refscan and ldb get a private directory for
+each run, with links to the SST files and copies of the other files. bkctl and tar read the store
+itself.
 """
 
 from __future__ import annotations
@@ -30,10 +32,12 @@ REFSCAN, LDB, TAR = "refscan", "ldb", "tar"
 
 
 class BenchmarkInput(Struct, frozen=True):
-    """A store to measure: `db` as bkctl takes it, `files` the RocksDB directory in it.
+    """A store to benchmark. `db` is the value of `--db`, and `files` is the RocksDB directory in
+    it.
 
-    `options` are those of `bkctl backup` that say what to read. Timestamps are TSOs; without a
-    `start_ts` no incremental backup is measured. `regions` are raw bounds of the planned ranges.
+    `options` are the options of `bkctl backup` that select the data. Timestamps are TSOs; if
+    `start_ts` is None, no incremental backup is measured. `regions` holds the start and end keys of
+    the planned ranges, not encoded.
     """
 
     name: str
@@ -48,7 +52,11 @@ class BenchmarkInput(Struct, frozen=True):
 
 
 class ToolResult(Struct, frozen=True):
-    """One run, the size of what it wrote, and what it backed up: records, plain bytes, crc64xor."""
+    """The measurements of one run of a tool, and the size of its output in bytes.
+
+    `content` holds the key-value pair count, the uncompressed bytes and the CRC64 checksum of the
+    backup. It is None for a tool that only copies files.
+    """
 
     run: BenchmarkRun
     size: int
@@ -56,7 +64,10 @@ class ToolResult(Struct, frozen=True):
 
 
 class Contestant(Struct, frozen=True):
-    """Who does what; `run` does it once, in an empty folder, or raises BkctlError."""
+    """One tool with one combination of backup type, codec and worker count.
+
+    `run` executes the tool once in an empty directory, and raises BkctlError if the tool fails.
+    """
 
     tool: str
     backup: str
@@ -70,10 +81,15 @@ class Contestant(Struct, frozen=True):
 
 
 def find_peers() -> dict[str, Path]:
-    """The programs of the peers that are here, by name; UsageError for a $REFSCAN that is none."""
+    """Return the paths of the installed comparison tools by name.
+
+    Raises UsageError if $REFSCAN is set but is not an executable program.
+    """
     named = os.environ.get("REFSCAN")
     if named and not shutil.which(named):
-        raise UsageError(f"REFSCAN={named}: no program; correct it, or unset it")
+        raise UsageError(
+            f"REFSCAN={named} is not an executable program. Correct the variable or unset it"
+        )
     found = {
         REFSCAN: shutil.which(named or REFSCAN),
         LDB: shutil.which(LDB),
@@ -85,7 +101,7 @@ def find_peers() -> dict[str, Path]:
 def contestants(
     subject: BenchmarkInput, codecs: Sequence[str], jobs: Sequence[int], peers: dict[str, Path]
 ) -> list[Contestant]:
-    """All that run on a store, in turn."""
+    """Return every combination of tool, backup type, codec and worker count to run on a store."""
     found: list[Contestant] = []
     kinds = [FULL] if subject.start_ts is None else [FULL, INCREMENTAL, READ_ALL]
     for count in jobs:
@@ -113,12 +129,12 @@ def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contest
     def run(folder: Path) -> ToolResult:
         config = folder / "empty.toml"
         config.touch()
-        places = {"--storage": folder / "backups", "--work-dir": folder, "--config": config}
-        given = [str(each) for option in places.items() for each in option]
+        paths = {"--storage": folder / "backups", "--work-dir": folder, "--config": config}
+        path_options = [str(each) for option in paths.items() for each in option]
         try:
-            measured = run_measured("bkctl backup", [*command, *given], folder)
+            measured = run_measured("bkctl backup", [*command, *path_options], folder)
         except CommandFailedError as e:
-            raise BkctlError(f"{subject.name} cannot be backed up: {_why(e)}") from None
+            raise BkctlError(f"{subject.name} cannot be backed up: {_failure_reason(e)}") from None
         report = json.loads(measured.stdout)
         content = report["total_kvs"], report["total_bytes"], int(report["crc64xor"], 16)
         return ToolResult(_run(measured, report["seconds"]), report["size"], content)
@@ -126,12 +142,14 @@ def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contest
     return Contestant(BKCTL, kind, codec, jobs, run)
 
 
-def _why(error: CommandFailedError) -> str:
-    """The first of a failed backup's errors, which its report has, or what it said."""
+def _failure_reason(error: CommandFailedError) -> str:
+    """Return the first error in a failed backup's JSON report, or else the
+    command's own message.
+    """
     with contextlib.suppress(ValueError, LookupError, TypeError):
         first, *others = json.loads(error.stdout)["errors"]
-        more = f" (and {len(others)} more regions)" if others else ""
-        return f"region {first['region_id']}: {first['kind']}: {first['message']}{more}"
+        more = f" (and {len(others)} more Regions)" if others else ""
+        return f"Region {first['region_id']}: {first['kind']}: {first['message']}{more}"
     return str(error)
 
 
@@ -141,7 +159,7 @@ def _refscan(
     start_ts = 0 if kind == FULL else subject.start_ts
 
     def run(folder: Path) -> ToolResult:
-        store = _own_directory(subject, folder)
+        store = _writable_copy(subject, folder)
         window = [str(start_ts), str(subject.end_ts)]
         command = [program, store, folder / "out", *window, jobs, codec]
         measured = run_measured(REFSCAN, command, folder)
@@ -151,7 +169,8 @@ def _refscan(
             return ToolResult(_run(measured, float(seconds)), int(size), content)
         except ValueError:
             raise BkctlError(
-                f"{REFSCAN} printed {measured.stdout[:80]!r}, not five numbers"
+                f"cannot parse the output of {REFSCAN}: it printed {measured.stdout[:80]!r}, not "
+                "five numbers"
             ) from None
 
     return Contestant(REFSCAN, kind, codec, jobs, run)
@@ -160,7 +179,7 @@ def _refscan(
 def _ldb(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
     def run(folder: Path) -> ToolResult:
         out = folder / "out"
-        store = _own_directory(subject, folder)
+        store = _writable_copy(subject, folder)
         command = [program, "backup", f"--db={store}", f"--backup_dir={out}"]
         measured = run_measured(LDB, [*command, f"--num_threads={jobs}"], folder)
         return ToolResult(_run(measured, None), _size_of(out), None)
@@ -180,13 +199,13 @@ def _tar(program: Path, subject: BenchmarkInput, jobs: int) -> Contestant:
 
 
 def _run(measured: Measured, seconds: float | None) -> BenchmarkRun:
-    # As the JSON has them, so that what is read back gives the same ratios.
+    # Round as the JSON report does, so that a report that is read back has the same ratios.
     own = None if seconds is None else round(seconds, 4)
     return BenchmarkRun(own, round(measured.wall, 4), round(measured.cpu, 4), measured.peak)
 
 
-def _own_directory(subject: BenchmarkInput, folder: Path) -> Path:
-    """A RocksDB directory that may be written to, with the regions beside it in compact JSON."""
+def _writable_copy(subject: BenchmarkInput, folder: Path) -> Path:
+    """Create a writable copy of the RocksDB directory, and write its Region map next to it."""
     path = folder / "store"
     path.mkdir()
     for file in subject.files.iterdir():

@@ -1,13 +1,15 @@
-"""Runs a command and says what it took, all its processes together; a small program of its own.
+"""Run a command and record the time and memory that it and its child processes use.
 
     python gauge.py RESULT COMMAND...
 
-RESULT gets one JSON object: `code` (negative for a signal), `seconds` from start to end, `cpu` in
-seconds and `peak` in bytes, the memory of the largest single process. Loaded by nobody, so that
-it stays small: a started process counts the memory of its starter until its own program is there.
+The file RESULT receives one JSON object: `code` (negative for a signal), `seconds` of wall-clock
+time, `cpu` in seconds, and `peak`, the memory of the largest process in bytes. This is a standalone
+script so that it stays small: until a child process calls exec, its peak memory includes its
+parent's memory.
 
-The system counts for a process what it waited for, and so do we: processes whose parent did not
-wait for them become ours. When told to stop, or when whoever started us dies, all of them end.
+The kernel reports resource usage only for child processes that were waited for, so this script
+adopts orphaned processes and waits for them. It kills all of them when it receives a stop signal or
+when its own parent exits.
 """
 
 import contextlib
@@ -22,20 +24,20 @@ from typing import Any
 
 _SET_DEATH_SIGNAL, _SET_CHILD_SUBREAPER = 1, 36
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-# In bytes on macOS, in KiB everywhere else.
+# `ru_maxrss` is in bytes on macOS and in KiB on other systems.
 _RSS_UNIT = 1 if sys.platform == "darwin" else 1024
 
 
 def main() -> None:
-    """Run the command; exits 0 whatever became of it, so long as it could be started."""
+    """Run the command and write the result file. The exit code is 0 even if the command fails."""
     result, *command = sys.argv[1:]
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     if sys.platform == "linux":
         libc = ctypes.CDLL(None)
         libc.prctl(_SET_CHILD_SUBREAPER, 1)
         libc.prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)
-    begun = time.perf_counter()
-    # A group of its own: an interrupt typed at the terminal is for us, who then end it.
+    start_time = time.perf_counter()
+    # In its own process group, the command does not receive Ctrl-C; this script does, and kills it.
     pid = os.posix_spawnp(command[0], command, os.environ, setpgroup=0, setsigmask=())
 
     def stop(signum: int, frame: FrameType | None) -> None:
@@ -46,8 +48,8 @@ def main() -> None:
         signal.signal(signum, stop)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
     _, status, usage = os.wait4(pid, 0)
-    seconds = time.perf_counter() - begun
-    usages = [usage, *_left()]
+    seconds = time.perf_counter() - start_time
+    usages = [usage, *_wait_for_orphans()]
     measured = {
         "code": os.waitstatus_to_exitcode(status),
         "seconds": seconds,
@@ -58,8 +60,8 @@ def main() -> None:
         json.dump(measured, file)
 
 
-def _left() -> list[Any]:
-    """Wait for the processes that the command left, and say what they took."""
+def _wait_for_orphans() -> list[Any]:
+    """Wait for the command's orphaned processes, and return their resource usage."""
     usages = []
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Runs one command and measures it: time, processor time, memory of its largest process."""
+"""Run one command and measure its wall-clock time, CPU time and peak memory."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _GAUGE = Path(__file__).with_name("gauge.py")
 
 
 class Measured(Struct, frozen=True):
-    """A command that succeeded: `wall` and `cpu` in seconds, `peak` in bytes, what it printed.
+    """The resource usage and standard output of a command that succeeded.
 
-    `wall` is from the start of the program to its end, `cpu` that of all its processes, `peak` the
-    most memory that a single one of them had (10 MiB at least, as that is what cannot be told).
+    `wall` is the elapsed time and `cpu` the CPU time of all its processes, both in seconds. `peak`
+    is the peak memory of the largest process in bytes; values below 10 MiB cannot be measured.
     """
 
     wall: float
@@ -31,24 +31,30 @@ class Measured(Struct, frozen=True):
 
 
 class CommandFailedError(BkctlError):
-    """A command ended with `code` (negative for a signal); `reason` is the last line it said."""
+    """A measured command failed. `code` is its exit code, or the negated signal number.
+
+    `reason` is the last line that the command wrote to stderr.
+    """
 
     def __init__(self, name: str, code: int, stdout: str, stderr: str) -> None:
         lines = stderr.strip().splitlines()
         self.code, self.stdout = code, stdout
-        self.reason = lines[-1].strip().removeprefix("bkctl: ") if lines else "it said nothing"
+        self.reason = (
+            lines[-1].strip().removeprefix("bkctl: ") if lines else "it printed no error message"
+        )
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
         super().__init__(f"{name} ended with {how}: {self.reason}")
 
 
 def run_measured(name: str, command: Sequence[object], folder: Path) -> Measured:
-    """Run a command to its end, with nothing of the user's own settings for bkctl.
+    """Run a command without the BKCTL_* environment variables, and return its resource usage.
 
-    `name` is what errors call it, `folder` is for a temporary file. Raises CommandFailedError. No
-    process of the command is left, whatever is raised.
+    `name` identifies the command in error messages, and `folder` holds a temporary file. Raises
+    CommandFailedError if the command fails. No process of the command outlives the call.
     """
     result = folder / "measured.json"
-    # Isolated and without site-packages: what it loads counts as memory of what it starts.
+    # Python runs isolated and without site-packages, because imported modules would count toward
+    # the command's peak memory.
     gauge = [sys.executable, "-I", "-S", str(_GAUGE), str(result), *map(str, command)]
     process = subprocess.Popen(
         gauge,

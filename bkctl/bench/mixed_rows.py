@@ -1,7 +1,7 @@
-"""The records of a store to measure on in which nothing is of one length, as in a real TiDB's.
+"""Generate benchmark keys and values of varying lengths, like those of a real TiDB table.
 
-Half of each table is an index on a text, the other half rows of digits, which compress only by
-codes for frequent bytes. Some of the rows are too long for `write`.
+Half of each table is an index on a text column. The other half is rows of random digits, which only
+entropy coding can compress. Some values are too long to be stored in the `write` column family.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _BYTES_FLAG, _INT_FLAG = b"\x01", b"\x03"
 
 
 def data_keys(rows: U64, per_table: int, first_table: int, rng: np.random.Generator) -> list[bytes]:
-    """The keys of some rows, in their order, without timestamps."""
+    """Return the TiKV data keys of `rows` in key order, without timestamps."""
     texts = _digits(rng.integers(0, _LONGEST_TEXT, len(rows), endpoint=True), rng).tolist()
     return [
         b"z" + encode(_raw_key(first_table + row // per_table, row % per_table, per_table, text))
@@ -37,7 +37,7 @@ def _integer(number: int) -> bytes:
 
 
 def values(rows: U64, per_table: int, usual: int, rng: np.random.Generator) -> list[bytes]:
-    """A value for each of `rows`: a byte in an index, else from one to twice the `usual` bytes."""
+    """Return a value for each row: one byte for an index entry, or else 1 to `2 * usual` bytes."""
     lengths = rng.integers(1, 2 * usual, len(rows))
     lengths[rows % np.uint64(per_table) < per_table // 2] = 1
     return _digits(lengths, rng).tolist()

@@ -1,4 +1,4 @@
-"""How a benchmark goes on, on stderr: a bar on a terminal, otherwise a line now and then."""
+"""Show a benchmark's progress on stderr: a bar on a terminal, or else periodic lines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def make_watcher(mode: str, stream: TextIO, notify: Callable[[str], None]) -> SilentWatcher:
-    """The display for a mode of --progress: `auto`, `rich`, `plain` or `none`."""
+    """Return the progress display for a --progress mode: `auto`, `rich`, `plain` or `none`."""
     if mode == "none":
         return SilentWatcher(notify)
     if mode == "rich" or (mode == "auto" and is_screen(stream)):
@@ -24,7 +24,7 @@ def make_watcher(mode: str, stream: TextIO, notify: Callable[[str], None]) -> Si
 
 
 class SilentWatcher:
-    """Says only what the user should know."""
+    """A display that prints notices but no progress."""
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
@@ -33,20 +33,20 @@ class SilentWatcher:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Nothing is open."""
+        """Do nothing: this display holds no resources."""
 
-    def begun(self, store: str, steps: int) -> None:
-        """Nothing is shown."""
+    def start_store(self, store: str, steps: int) -> None:
+        """Ignore the event."""
 
-    def step(self, what: str) -> None:
-        """Nothing is shown."""
+    def step(self, description: str) -> None:
+        """Ignore the event."""
 
-    def told(self, note: str) -> None:
+    def show_notice(self, note: str) -> None:
         self._notify(note)
 
 
 class PlainWatcher(SilentWatcher):
-    """A line for each store, and one every ten seconds at most."""
+    """A display that prints a line for each store, and then at most one line every ten seconds."""
 
     def __init__(
         self,
@@ -60,19 +60,19 @@ class PlainWatcher(SilentWatcher):
         self._done = self._steps = 0
         self._last = 0.0
 
-    def begun(self, store: str, steps: int) -> None:
+    def start_store(self, store: str, steps: int) -> None:
         self._store, self._done, self._steps = store, 0, steps
         self._last = -PERIOD_SECONDS
 
-    def step(self, what: str) -> None:
+    def step(self, description: str) -> None:
         self._done += 1
         if self._clock() - self._last >= PERIOD_SECONDS:
             self._last = self._clock()
-            self._stream.line(f"{self._store}: {what} (step {self._done} of {self._steps})")
+            self._stream.line(f"{self._store}: {description} (step {self._done} of {self._steps})")
 
 
 class RichWatcher(SilentWatcher):
-    """A bar for each store."""
+    """A display that draws a progress bar for each store."""
 
     def __init__(self, stream: QuietStream, notify: Callable[[str], None]) -> None:
         from rich.console import Console
@@ -92,14 +92,14 @@ class RichWatcher(SilentWatcher):
     def __exit__(self, *exc: object) -> None:
         self._progress.stop()
 
-    def begun(self, store: str, steps: int) -> None:
+    def start_store(self, store: str, steps: int) -> None:
         if self._task is not None:
             self._progress.remove_task(self._task)
         self._store, self._done = store, 0
         self._task = self._progress.add_task(store, total=steps)
 
-    def step(self, what: str) -> None:
+    def step(self, description: str) -> None:
         if self._task is not None:
-            text = f"{self._store}: {what}"
+            text = f"{self._store}: {description}"
             self._progress.update(self._task, description=text, completed=self._done)
             self._done += 1

@@ -1,4 +1,4 @@
-"""What a benchmark found: its figures, ratios between tools, and all of it as JSON and back.
+"""Hold benchmark results, compute the speed ratios between tools, and convert to and from JSON.
 
     {"bkctl", "started_at", "machine": {…}, "runs", "peers": {"refscan": "…"}, "notes": ["…"],
      "stores": [{"name", "rows", "files", "size"}],
@@ -8,10 +8,10 @@
                   "cpu": {…},
                   "ratios": {"refscan": {"seconds": {"median", "min", "max"}, "wall": {…}}}}]}
 
-`seconds` are the run's own, as the tool itself tells them, or null; `wall` is from the start of the
-program to its end, `cpu` that of all processes; `peak` the memory of the largest process. Sizes are
-in bytes. A ratio is bkctl's speed over the peer's: of the medians, and the least and greatest of
-two runs of the same round.
+`seconds` is the duration that the tool itself reports, or null. `wall` is the elapsed time of the
+whole program, `cpu` the CPU time of all its processes, and `peak` the memory of the largest
+process. Sizes are in bytes. A ratio is bkctl's speed divided by the other tool's speed: `median`
+compares the medians, and `min` and `max` compare the two runs of each round.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ BACKUPS = (FULL, INCREMENTAL, READ_ALL)
 
 
 class Spread(Struct, frozen=True):
-    """The median, least and greatest of some figures."""
+    """The median, minimum and maximum of a series of measurements."""
 
     median: float
     min: float
@@ -40,12 +40,12 @@ class Spread(Struct, frozen=True):
 
     @classmethod
     def of(cls, figures: Sequence[float]) -> Spread:
-        """Of one figure at least."""
+        """Return the median, minimum and maximum of a non-empty series."""
         return cls(statistics.median(figures), min(figures), max(figures))
 
 
 class BenchmarkRun(Struct, frozen=True):
-    """One run: times in seconds, `peak` in bytes; see above."""
+    """The measurements of one run: times in seconds, and peak memory in bytes."""
 
     seconds: float | None
     wall: float
@@ -54,10 +54,11 @@ class BenchmarkRun(Struct, frozen=True):
 
 
 class Result(Struct, frozen=True):
-    """All runs of a tool doing one thing, in the order of the rounds; sizes in bytes.
+    """All runs of one tool with one set of options, in the order of the rounds. Sizes are in bytes.
 
-    `codec` is None for a tool that has its own way, `kvs` for one that does not look at records;
-    `plain_bytes` are those of the backup's keys and values, whatever the tool moved.
+    `codec` is None for a tool whose compression cannot be chosen, and `kvs` is None for a tool that
+    only copies files. `plain_bytes` is the uncompressed size of the backup's keys and values,
+    regardless of how many bytes the tool read.
     """
 
     tool: str
@@ -72,33 +73,33 @@ class Result(Struct, frozen=True):
 
     @property
     def seconds(self) -> Spread | None:
-        """The run's own seconds, if the tool tells them."""
+        """The durations that the tool itself reports, or None if it reports none."""
         own = [run.seconds for run in self.runs if run.seconds is not None]
         return Spread.of(own) if len(own) == len(self.runs) else None
 
     @property
     def wall(self) -> Spread:
-        """Seconds from start to end."""
+        """The elapsed time of the whole program, in seconds."""
         return Spread.of([run.wall for run in self.runs])
 
     @property
     def cpu(self) -> Spread:
-        """Processor seconds of all processes."""
+        """The CPU time of all the tool's processes, in seconds."""
         return Spread.of([run.cpu for run in self.runs])
 
     @property
     def working(self) -> Spread:
-        """The run's own seconds, or those from start to end where it tells none."""
+        """The durations that the tool reports, or the elapsed times if it reports none."""
         return self.seconds or self.wall
 
     @property
     def peak(self) -> int:
-        """The most memory that a process had in any run."""
+        """The highest peak memory of any process in any run, in bytes."""
         return max(run.peak for run in self.runs)
 
 
 class Ratio(Struct, frozen=True):
-    """bkctl's speed over a peer's, by the runs' own seconds and by those from start to end."""
+    """bkctl's speed divided by another tool's speed, by reported duration and by elapsed time."""
 
     peer: str
     seconds: Spread | None
@@ -106,7 +107,9 @@ class Ratio(Struct, frozen=True):
 
 
 class BenchmarkStore(Struct, frozen=True):
-    """A store that was measured: rows where they are known, SST files and their size in bytes."""
+    """A store that was measured: its row count if known, its SST file count and
+    its size in bytes.
+    """
 
     name: str
     rows: int | None
@@ -115,7 +118,11 @@ class BenchmarkStore(Struct, frozen=True):
 
 
 class Findings(Struct, frozen=True):
-    """A whole benchmark. `peers` are their versions by name; `notes` say what was left out, why."""
+    """The complete results of a benchmark.
+
+    `peers` maps each comparison tool to its version. `notes` explain which tools were skipped and
+    why.
+    """
 
     bkctl: str
     started_at: str
@@ -127,17 +134,21 @@ class Findings(Struct, frozen=True):
     results: tuple[Result, ...]
 
     def of(self, store: BenchmarkStore) -> list[Result]:
-        """The results on one store."""
+        """Return the results that were measured on `store`."""
         return [result for result in self.results if result.store == store.name]
 
     def ratios(self, result: Result) -> list[Ratio]:
-        """How a result of bkctl compares with the peers that did the same; none for a peer's."""
+        """Return the speed ratios between a bkctl result and each comparable result of another
+        tool.
+
+        The list is empty if `result` is not one of bkctl's.
+        """
         if result.tool != BKCTL:
             return []
         return [_ratio(result, peer) for peer in self.results if _compares(result, peer)]
 
     def to_json_dict(self) -> dict[str, object]:
-        """The document above."""
+        """Return the results as the JSON document that the module docstring describes."""
         return asdict(self) | {
             "stores": [asdict(store) for store in self.stores],
             "results": [self._result_json(each) for each in self.results],
@@ -170,7 +181,7 @@ class _Times(Struct, frozen=True):
 
 
 class _WrittenResult(Struct, frozen=True):
-    """A result as the document has it: its runs by columns."""
+    """A result as the JSON document stores it, with one list of runs for each measurement."""
 
     tool: str
     store: str
@@ -186,13 +197,15 @@ class _WrittenResult(Struct, frozen=True):
     kvs: int | None = None
 
     def result(self) -> Result:
-        """Raises ValueError where that is none."""
+        """Convert the JSON form to a Result, or raise ValueError if it is inconsistent."""
         if self.backup not in BACKUPS:
-            raise ValueError(f"backup {self.backup!r} is none of {', '.join(BACKUPS)}")
+            raise ValueError(f"the backup type {self.backup!r} is not one of {', '.join(BACKUPS)}")
         own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
         columns = own, self.wall.runs, self.cpu.runs, self.peaks
         if len(set(map(len, columns))) > 1:
-            raise ValueError("a result has not as many times as peaks")
+            raise ValueError(
+                "a result has different numbers of time measurements and memory measurements"
+            )
         facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
         return Result(**facts, runs=tuple(map(BenchmarkRun, *columns)))
 
@@ -202,7 +215,7 @@ class _Written(Struct, frozen=True):
 
 
 def parse_findings(document: Any) -> Findings:
-    """Read what `to_json_dict` gave; UsageError, saying what is wrong, for anything else."""
+    """Parse the JSON document that `to_json_dict` produces, or raise UsageError with the cause."""
     try:
         results = tuple(each.result() for each in convert(document, _Written).results)
         return replace(convert(document | {"results": ()}, Findings), results=results)
@@ -211,21 +224,21 @@ def parse_findings(document: Any) -> Findings:
 
 
 def _compares(result: Result, peer: Result) -> bool:
-    """Whether the peer's runs did what these did."""
+    """Return whether another tool's result is for the same store, settings and backup type."""
     if peer.tool == BKCTL or (peer.store, peer.jobs) != (result.store, result.jobs):
         return False
     if peer.codec not in (None, result.codec) or len(peer.runs) != len(result.runs):
         return False
-    # The peers read everything for an incremental backup.
+    # The other tools read the whole store for an incremental backup.
     return (peer.backup == FULL) == (result.backup == FULL)
 
 
 def _ratio(result: Result, peer: Result) -> Ratio:
     own = [(run.seconds, other.seconds) for run, other in _pairs(result, peer)]
-    told = [(ours, theirs) for ours, theirs in own if ours is not None and theirs is not None]
+    reported = [(ours, theirs) for ours, theirs in own if ours is not None and theirs is not None]
     return Ratio(
         peer.tool,
-        _quotients(told) if len(told) == len(own) else None,
+        _quotients(reported) if len(reported) == len(own) else None,
         _quotients([(run.wall, other.wall) for run, other in _pairs(result, peer)]),
     )
 
@@ -235,7 +248,7 @@ def _pairs(result: Result, peer: Result) -> Iterable[tuple[BenchmarkRun, Benchma
 
 
 def _quotients(pairs: Sequence[tuple[float, float]]) -> Spread:
-    """The peer's time over ours: of the medians, and the least and greatest of a round."""
+    """Divide the other tool's times by bkctl's: the medians, and the extremes over the rounds."""
     of_rounds = Spread.of([theirs / ours for ours, theirs in pairs])
     ours, theirs = (statistics.median(column) for column in zip(*pairs, strict=True))
     return Spread(theirs / ours, of_rounds.min, of_rounds.max)

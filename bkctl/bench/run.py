@@ -1,7 +1,7 @@
-"""Runs a benchmark: makes the stores, lets everybody run in turn, and gathers what they took.
+"""Run a benchmark: generate the stores, run each tool in turn, and collect the measurements.
 
-In each round each contestant runs once, so that what disturbs the machine for a while disturbs all.
-Every second round goes backwards, so that nobody always follows the same one.
+Each tool runs once in each round, so that a temporary load on the machine affects all tools. Every
+second round runs in reverse order, so that no tool always follows the same other tool.
 """
 
 from __future__ import annotations
@@ -46,20 +46,23 @@ _FOLDER = "bkctl-bench-"
 
 
 class Watcher(Protocol):
-    """Is told how a benchmark goes on."""
+    """A receiver of a benchmark's progress events."""
 
-    def begun(self, store: str, steps: int) -> None:
-        """A store's turn has come; there are so many steps to it."""
+    def start_store(self, store: str, steps: int) -> None:
+        """Report that work on a store starts, and how many steps it has."""
 
-    def step(self, what: str) -> None:
-        """A step begins."""
+    def step(self, description: str) -> None:
+        """Report that the next step starts."""
 
-    def told(self, note: str) -> None:
-        """Something that the user should know."""
+    def show_notice(self, note: str) -> None:
+        """Show a notice to the user."""
 
 
 class OwnStore(Struct, frozen=True):
-    """A store that is there: what `bkctl backup` needs to know of it. `start_ts` may be None."""
+    """An existing store, with the options that `bkctl backup` needs to read it.
+
+    If `start_ts` is None, no incremental backup is measured.
+    """
 
     db: Path
     region_map: str
@@ -70,7 +73,11 @@ class OwnStore(Struct, frozen=True):
 
 
 class BenchRequest(Struct, frozen=True):
-    """What to measure: made stores (`rows` are those of the one of short values), or one's own."""
+    """The options of a benchmark: which generated stores, or which existing store, to measure.
+
+    `rows` is the row count of the "short values" store; the other generated stores are scaled from
+    it.
+    """
 
     kinds: tuple[StoreKind, ...]
     own: OwnStore | None
@@ -83,22 +90,23 @@ class BenchRequest(Struct, frozen=True):
 
 
 def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
-    """Measure all that is asked for.
+    """Run the requested benchmark and return its results.
 
-    Raises UsageError for a store that cannot be backed up, StorageError where there is no room,
-    BkctlError where a backup fails or two of them differ. A peer that fails is left out, and a note
-    says so. Nothing is left, whatever is raised, but stores that are to be kept.
+    Raises UsageError if a store cannot be backed up, StorageError if the work directory is full,
+    and BkctlError if a backup fails or two backups differ. A comparison tool that fails is skipped
+    with a note. All temporary files are removed, even after an error, except the stores that --keep
+    preserves.
     """
-    begun = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     with _folder(request, watcher) as folder:
         bench = _Bench(request, watcher, folder)
         for kind in request.kinds:
-            bench.measure_made(kind)
+            bench.measure_generated(kind)
         if request.own is not None:
             bench.measure_own(request.own)
         return Findings(
             bkctl=__version__,
-            started_at=begun,
+            started_at=started_at,
             machine=_machine(),
             runs=request.runs,
             peers=bench.peer_versions(),
@@ -109,7 +117,7 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
 
 
 class _Bench:
-    """A benchmark in work."""
+    """The state of a running benchmark."""
 
     def __init__(self, request: BenchRequest, watcher: Watcher, folder: Path) -> None:
         self._request, self._watcher, self._folder = request, watcher, folder
@@ -121,11 +129,11 @@ class _Bench:
             if name not in self._peers:
                 self.notes.append(f"{name} is not on this machine")
 
-    def measure_made(self, kind: StoreKind) -> None:
-        """Make a store and measure on it."""
+    def measure_generated(self, kind: StoreKind) -> None:
+        """Generate a store of the given kind and benchmark it."""
         path = self._folder / kind.word
         rows = kind.rows(self._request.rows)
-        self._watcher.begun(kind.name, 1)
+        self._watcher.start_store(kind.name, 1)
         self._watcher.step(f"making {rows:,} rows")
         make_store(kind, rows, path)
         own = OwnStore(
@@ -141,18 +149,21 @@ class _Bench:
             shutil.rmtree(path)
 
     def measure_own(self, own: OwnStore) -> None:
-        """Measure on a store that is there."""
-        self._watcher.told(f"measuring {own.db}; made stores are measured with --store all")
+        """Benchmark an existing store."""
+        self._watcher.show_notice(
+            f"measuring only the store {own.db}. To measure the generated stores too, add "
+            "--store all"
+        )
         self._measure("own store", own, None)
 
     def peer_versions(self) -> dict[str, str]:
-        """The peers that ran, by name, with what they say of their version."""
+        """Return the version string of each comparison tool that ran, by the tool's name."""
         ran = {result.tool for result in self.results} - {BKCTL}
         return {name: self._version(name) for name in self._peers if name in ran}
 
     def _version(self, name: str) -> str:
         if name == "refscan":
-            return ""  # it would take the word for a directory
+            return ""  # refscan would treat "--version" as a directory name.
         with contextlib.suppress(CommandFailedError):
             command = [self._peers[name], "--version"]
             lines = run_measured(name, command, self._folder).stdout.strip().splitlines()
@@ -161,13 +172,13 @@ class _Bench:
 
     def _measure(self, name: str, own: OwnStore, rows: int | None) -> None:
         subject = self._subject(name, own, rows)
-        everybody = contestants(subject, self._request.codecs, self._request.jobs, self._peers)
-        self._watcher.begun(name, len(everybody) * self._request.runs + 1)
+        tools = contestants(subject, self._request.codecs, self._request.jobs, self._peers)
+        self._watcher.start_store(name, len(tools) * self._request.runs + 1)
         scores = _Scores(subject)
         self._watcher.step("once to warm up")
-        self._run(everybody[0])
+        self._run(tools[0])
         for number in range(self._request.runs):
-            order = everybody if number % 2 == 0 else everybody[::-1]
+            order = tools if number % 2 == 0 else tools[::-1]
             for contestant in order:
                 self._watcher.step(f"{contestant}, {number + 1} of {self._request.runs}")
                 try:
@@ -175,7 +186,7 @@ class _Bench:
                 except BkctlError as e:
                     if contestant.tool == BKCTL:
                         raise
-                    everybody = [each for each in everybody if each.tool != contestant.tool]
+                    tools = [each for each in tools if each.tool != contestant.tool]
                     scores.drop(contestant.tool)
                     self._note(f"{name}: {contestant.tool} is left out: {e}")
         sizes = [file.stat().st_size for file in subject.files.glob("*.sst")]
@@ -192,14 +203,17 @@ class _Bench:
 
     def _note(self, note: str) -> None:
         self.notes.append(note)
-        self._watcher.told(note)
+        self._watcher.show_notice(note)
 
     def _subject(self, name: str, own: OwnStore, rows: int | None) -> BenchmarkInput:
-        """Plan the backup, so that what cannot be backed up is refused before anything runs."""
+        """Plan the backup with `bkctl ranges`, to reject an unreadable store
+        before any tool runs.
+        """
         if is_encrypted(own.db):
             raise UsageError(
-                f"{own.db}: the store is encrypted at rest, and what bkctl bench makes of it would "
-                "be plain; measure a made store, or take a backup of it to noop://"
+                f"{own.db}: cannot benchmark a store that is encrypted at rest, because the "
+                "temporary backups would be plaintext. Omit --db to use generated stores, or "
+                "time `bkctl backup --storage noop://`"
             )
         reading = ["--region-map", own.region_map]
         if own.is_raw:
@@ -232,7 +246,7 @@ class _Bench:
 
 
 class _Scores:
-    """The outcomes on one store so far; all that look at records must have found the same."""
+    """The runs on one store so far. All tools that read key-value pairs must find the same data."""
 
     def __init__(self, subject: BenchmarkInput) -> None:
         self._subject = subject
@@ -240,24 +254,27 @@ class _Scores:
         self._content: dict[bool, tuple[int, int, int]] = {}
 
     def add(self, contestant: Contestant, outcome: ToolResult) -> None:
-        """Add a run; BkctlError if it backed up something else than those before it."""
+        """Record a run, or raise BkctlError if its backup differs from those of
+        the earlier runs.
+        """
         is_full = contestant.backup == FULL
         if outcome.content is not None:
             first = self._content.setdefault(is_full, outcome.content)
             if first != outcome.content:
                 raise BkctlError(
-                    f"{contestant} on {self._subject.name} backed up "
-                    f"{outcome.content[0]:,} records of {outcome.content[1]:,} bytes, "
-                    f"others {first[0]:,} of {first[1]:,}, or others than those"
+                    f"{contestant} on {self._subject.name} backed up different data than earlier "
+                    f"runs: {outcome.content[0]:,} key-value pairs of {outcome.content[1]:,} "
+                    f"bytes, against {first[0]:,} pairs of {first[1]:,} bytes (equal figures mean "
+                    "that the checksums differ)"
                 )
         self._runs.setdefault(contestant, []).append(outcome)
 
     def drop(self, tool: str) -> None:
-        """Forget all runs of a tool."""
+        """Discard all runs of a tool."""
         self._runs = {each: runs for each, runs in self._runs.items() if each.tool != tool}
 
     def results(self) -> Iterator[Result]:
-        """What was found, a result for each contestant."""
+        """Yield one result for each combination of tool and options."""
         for contestant, outcomes in self._runs.items():
             kvs, plain_bytes, _ = self._content[contestant.backup == FULL]
             yield Result(
@@ -275,13 +292,13 @@ class _Scores:
 
 @contextlib.contextmanager
 def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
-    """Where all is made; removed at the end, which nothing can interrupt."""
+    """Create the benchmark's temporary directory, and remove it afterward with signals deferred."""
     try:
         path = Path(tempfile.mkdtemp(prefix=_FOLDER, dir=request.work_dir)).absolute()
     except OSError as e:
         raise StorageError(
-            f"{request.work_dir or tempfile.gettempdir()}: cannot be written ({e.strerror}); "
-            "set TMPDIR or --work-dir to a directory with space"
+            f"{request.work_dir or tempfile.gettempdir()}: the work directory cannot be written "
+            f"({e.strerror}). Set TMPDIR or --work-dir to a writable directory with free space"
         ) from None
     try:
         yield path
@@ -289,13 +306,13 @@ def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
         with interrupts.handled_by(lambda signum, frame: None):
             if request.keep and request.kinds:
                 shutil.rmtree(path / "run", ignore_errors=True)
-                watcher.told(f"the stores are kept in {path}; their --end-ts is {END_TS}")
+                watcher.show_notice(f"the stores are kept in {path}; their --end-ts is {END_TS}")
             else:
                 shutil.rmtree(path, ignore_errors=True)
 
 
 def _machine() -> dict[str, str | int]:
-    """What the figures depend on, as far as the system tells."""
+    """Return the operating system, processor, core count, memory and Python version."""
     return {
         "system": f"{platform.system()} {platform.release()}",
         "processor": _processor(),

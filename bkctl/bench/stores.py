@@ -1,15 +1,15 @@
-"""Makes stores to measure on, shaped as TiKV leaves them, from columns and in flat memory.
+"""Generate benchmark stores with TiKV's layout, using constant memory.
 
-    DIR/                RocksDB: SST files of 16 MiB of plain data, LZ4, in two levels
-      below             what was committed in the first nineteen of twenty hours
-      above             what was committed in the last hour, anywhere among the keys
-    DIR.regions.json    its region map, as PD's JSON
+    DIR/                RocksDB: LZ4 SST files of 16 MiB of uncompressed data, in two levels
+      below             the versions committed in the first nineteen of twenty hours
+      above             the versions committed in the last hour, spread over all keys
+    DIR.regions.json    the Region map, in PD's JSON format
 
-A cold store has all of it in one level, ZSTD, as compaction leaves data at the bottom.
+A cold store has all its data in one level, compressed with ZSTD, as after a full compaction.
 
-Keys are those of TiDB's table rows (`t`, table, `_r`, row, both sign-flipped), in ten tables. Files
-of `write` tell the span of their timestamps, as TiKV's do. Raw stores have one level, LZ4. The same
-parameters give the same store.
+The keys are TiDB row keys (`t`, table ID, `_r`, row ID) in ten tables. The SST files of the `write`
+column family record their timestamp range, as TiKV's do. A RawKV store has one LZ4 level. The same
+parameters always produce the same store.
 """
 
 from __future__ import annotations
@@ -46,16 +46,17 @@ _SIGN_BIT = 1 << 63
 _IDENT = b"\x08\x01\x10\x01"  # cluster 1, store 1
 _REPEATED = b"benchmark-"
 _TS_GAP = 4
-# Of sixteen versions of a row that has several, so many are deletes, Locks and Rollbacks.
+# The proportions of puts, deletes, locks and rollbacks in stores with several versions per row.
 _TYPES = np.frombuffer(b"PPPPPPPPPPPPDDLR", np.uint8)
 _PUT, _ROLLBACK = b"PR"
 
 
 class StoreKind(Struct, frozen=True):
-    """What a store holds: `share` of its rows are as many as one row of the store of short values.
+    """The parameters of a generated store. Its row count is the requested count divided by `share`.
 
-    Rows have 1 to `versions` versions; values of up to 255 bytes lie in `write`. There are 16
-    regions, or as many as have `region_rows` rows each. See `mixed_rows` for what `is_mixed`.
+    Each row has 1 to `versions` versions. Values of up to 255 bytes are stored in the `write`
+    column family. The store has 16 Regions, or Regions of `region_rows` rows each. If `is_mixed` is
+    set, `mixed_rows` generates the keys and values.
     """
 
     word: str
@@ -69,11 +70,11 @@ class StoreKind(Struct, frozen=True):
     region_rows: int | None = None
 
     def rows(self, rows: int) -> int:
-        """How many rows, where the store of short values has `rows`."""
+        """Return this store's row count when the "short values" store has `rows` rows."""
         return max(MIN_ROWS, rows // self.share)
 
     def regions(self, rows: int) -> int:
-        """How many regions, where it has `rows` rows itself."""
+        """Return the number of Regions of this store when it has `rows` rows."""
         return REGIONS if self.region_rows is None else -(-rows // self.region_rows)
 
 
@@ -92,9 +93,10 @@ KINDS = (
 def make_store(
     kind: StoreKind, rows: int, path: Path, made: Callable[[int], None] = lambda rows: None
 ) -> None:
-    """Write a store of `rows` rows at `path` and its region map at `region_map_of(path)`.
+    """Generate a store of `rows` rows at `path`, and its Region map at `region_map_of(path)`.
 
-    `made` is told of rows as they are made. Raises StorageError where there is no room.
+    `made` is called with the row count of each chunk that is written. Raises StorageError if the
+    disk is full.
     """
     files = path.parent / f"{path.name}.files"
     files.mkdir(parents=True)
@@ -118,12 +120,12 @@ def make_store(
 
 
 def region_map_of(path: Path) -> Path:
-    """Where the region map of the store at `path` lies."""
+    """Return the path of the Region map file of the generated store at `path`."""
     return path.parent / f"{path.name}.regions.json"
 
 
 class _StoreLayer:
-    """The files of one level, by family; each is cut once it has enough in it."""
+    """The SST files of one RocksDB level, by column family. A new file starts every 16 MiB."""
 
     def __init__(self, folder: Path, name: str, compression: Compression) -> None:
         self._folder, self._name, self._compression = folder, name, compression
@@ -133,7 +135,7 @@ class _StoreLayer:
     def add(
         self, family: str, keys: ByteStrings, values: ByteStrings, ts: U64 | None = None
     ) -> None:
-        """Append records in key order; `ts` are their commit timestamps."""
+        """Append key-value pairs in key order. `ts` holds their commit timestamps."""
         if not len(keys):
             return
         file = self._open.get(family)
@@ -147,14 +149,14 @@ class _StoreLayer:
             self._open.pop(family).finish()
 
     def finish(self) -> dict[str, list[Path]]:
-        """Complete all files, and return them by family."""
+        """Finish the open SST files, and return the paths of all files by column family."""
         for file in self._open.values():
             file.finish()
         return self._files
 
 
 class _TimedFile:
-    """An SST file that notes the span of its commit timestamps in its properties, as TiKV does."""
+    """An SST writer that records the range of commit timestamps in the table properties."""
 
     def __init__(self, path: Path, compression: Compression) -> None:
         self._writer = SstWriter(path, compression)
@@ -180,7 +182,9 @@ _Records = tuple[int, str, ByteStrings, ByteStrings, U64 | None]
 def _records(
     kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
 ) -> Iterator[_Records]:
-    """The records of some rows: layer, family, keys, values and commit timestamps, in key order."""
+    """Yield the level, column family, keys, values and commit timestamps for
+    `rows`, in key order.
+    """
     raw_keys = _raw_keys(rows, per_table)
     if kind.is_raw:
         keys = _joined(len(rows), b"z", raw_keys)
@@ -189,15 +193,17 @@ def _records(
     row, commit_ts = _versions(kind, len(rows), rng)
     keys = _joined(len(row), b"z", _encoded(raw_keys)[row])
     types = rng.choice(_TYPES, len(row)) if kind.versions > 1 else np.full(len(row), _PUT, np.uint8)
-    # A rollback stands at its own start.
+    # A rollback record is stored at its transaction's start timestamp.
     start_ts = commit_ts - np.where(types == _ROLLBACK, 0, 1).astype(np.uint64)
     head = _joined(len(row), types[:, None], _uvarints(start_ts))
     values = _values(len(row), kind, rng)
     is_put = types == _PUT
     is_short = kind.value_length <= _SHORT_VALUE_MAX
-    whole = _joined(len(row), head, b"v" + bytes([kind.value_length]), values) if is_short else head
-    written = _strings(whole)
-    lengths = np.where(is_put, np.int64(whole.shape[1]), np.int64(head.shape[1]))
+    with_value = (
+        _joined(len(row), head, b"v" + bytes([kind.value_length]), values) if is_short else head
+    )
+    written = _strings(with_value)
+    lengths = np.where(is_put, np.int64(with_value.shape[1]), np.int64(head.shape[1]))
     written = ByteStrings(written.data, written.starts, lengths)
     write_keys = _strings(_joined(len(row), keys, _big_endian(~commit_ts)))
     is_late = np.zeros(len(row), np.bool_) if kind.is_cold else commit_ts > INCREMENT_TS
@@ -212,7 +218,7 @@ def _records(
 def _mixed_records(
     kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
 ) -> Iterator[_Records]:
-    """As `_records`, of puts whose keys and values are of many lengths."""
+    """Yield the same tuples as `_records`, for puts whose keys and values vary in length."""
     row, commit_ts = _versions(kind, len(rows), rng)
     start_ts = commit_ts - np.uint64(1)
     user_keys = mixed_rows.data_keys(rows, per_table, _FIRST_TABLE, rng)
@@ -236,17 +242,17 @@ def _mixed_records(
 
 
 def _versions(kind: StoreKind, count: int, rng: np.random.Generator) -> tuple[I64, U64]:
-    """Which row each version is of, and its commit timestamp; newest first in each row."""
+    """Return the row index and commit timestamp of each version, newest first within a row."""
     counts = rng.integers(1, kind.versions, count, endpoint=True)
     row = np.repeat(np.arange(count, dtype=np.int64), counts)
     steps = (END_TS - _FIRST_TS) // _TS_GAP
     before_end = rng.integers(0, steps, len(row), dtype=np.uint64)
     order = np.lexsort((before_end, row))
     before_end = before_end[order]
-    is_own = np.ones(len(row), np.bool_)
-    is_own[1:] = (row[1:] != row[:-1]) | (before_end[1:] != before_end[:-1])
+    is_distinct = np.ones(len(row), np.bool_)
+    is_distinct[1:] = (row[1:] != row[:-1]) | (before_end[1:] != before_end[:-1])
     ts = np.uint64(END_TS) - before_end * np.uint64(_TS_GAP)
-    return row[is_own], ts[is_own]
+    return row[is_distinct], ts[is_distinct]
 
 
 def _raw_keys(rows: U64, per_table: int) -> U8:
@@ -257,7 +263,7 @@ def _raw_keys(rows: U64, per_table: int) -> U8:
 
 
 def _encoded(raw_keys: U8) -> U8:
-    """The memcomparable form of raw keys of one length."""
+    """Return the memcomparable encoding of keys that all have the same length."""
     groups = encode(bytes(raw_keys.shape[1]))
     encoded = np.tile(np.frombuffer(groups, np.uint8), (len(raw_keys), 1))
     for start in range(0, raw_keys.shape[1], 8):
@@ -268,7 +274,7 @@ def _encoded(raw_keys: U8) -> U8:
 
 
 def _uvarints(numbers: U64) -> U8:
-    """Numbers of 57 to 63 bits, as timestamps of our time are, as varints: nine bytes each."""
+    """Encode numbers of 57 to 63 bits, such as current TSOs, as varints of nine bytes each."""
     shifts = np.arange(0, 63, 7, dtype=np.uint64)
     digits: U8 = (numbers[:, None] >> shifts & np.uint64(0x7F)).astype(np.uint8)
     digits[:, :-1] |= 0x80
@@ -276,7 +282,7 @@ def _uvarints(numbers: U64) -> U8:
 
 
 def _values(count: int, kind: StoreKind, rng: np.random.Generator) -> U8:
-    """Values of which half repeats, so that they compress about as rows do."""
+    """Return values that are half random and half repeated text, to compress like table rows."""
     repeated = kind.value_length // 2
     noise = rng.integers(0, 256, (count, kind.value_length - repeated), np.uint8)
     text = (_REPEATED * (repeated // len(_REPEATED) + 1))[:repeated]
@@ -289,7 +295,7 @@ def _big_endian(numbers: U64) -> U8:
 
 
 def _joined(count: int, *parts: U8 | bytes) -> U8:
-    """Columns side by side; bytes stand in every row."""
+    """Concatenate byte matrices side by side. A `bytes` part is repeated in every row."""
     columns = [
         np.broadcast_to(np.frombuffer(part, np.uint8), (count, len(part)))
         if isinstance(part, bytes)
@@ -300,7 +306,7 @@ def _joined(count: int, *parts: U8 | bytes) -> U8:
 
 
 def _strings(rows: U8) -> ByteStrings:
-    """The rows of a matrix."""
+    """Return the rows of a byte matrix as ByteStrings."""
     count, width = rows.shape
     starts = np.arange(count, dtype=np.int64) * width
     return ByteStrings(rows.ravel(), starts, np.full(count, width, np.int64), width)
@@ -323,5 +329,5 @@ def _region_map(kind: StoreKind, rows: int) -> str:
         }
         for i in range(count)
     ]
-    # Compact, as simple readers expect it.
+    # refscan's JSON parser accepts only compact JSON.
     return json.dumps({"count": len(regions), "regions": regions}, separators=(",", ":"))

@@ -1,4 +1,4 @@
-"""A benchmark's findings as tables: for a terminal, and in Markdown for a page."""
+"""Format benchmark results as tables for a terminal or for a Markdown page."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _MIB = 1 << 20
 _OWN, _PEER = "bkctl", "refscan"
 _BACKUPS = {FULL: "full", INCREMENTAL: "incremental", READ_ALL: "read all"}
 _LEGEND = (
-    "MiB: memory of the largest process. /peer: bkctl's speed over the peer's. "
-    "*: from the program's start to its end."
+    "MiB: the peak memory of the largest process. /TOOL: bkctl's speed divided by that tool's. "
+    "*: timed from the start of the program to its exit."
 )
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
 
 
 def print_findings(page: Page, findings: Findings) -> None:
-    """Print a table for each store, and what was left out."""
+    """Print a table of results for each store, followed by the notes about skipped tools."""
     for line in (*_about(findings), _LEGEND):
         page.line(line)
     for store in findings.stores:
@@ -49,7 +49,7 @@ def print_findings(page: Page, findings: Findings) -> None:
 
 
 def markdown(findings: Findings) -> str:
-    """What matters of it in Markdown, a line for each store and backup: bkctl beside refscan."""
+    """Return a Markdown table that compares bkctl with refscan for each store and backup type."""
     jobs = sorted({result.jobs for result in findings.results if result.tool == _OWN})
     codec = next((result.codec for result in findings.results if result.tool == _OWN), None)
     head = ["store", "backup", *(name for count in jobs for name in _heads(count)), "MiB"]
@@ -77,7 +77,7 @@ def _heads(jobs: int) -> tuple[str, str]:
 
 
 def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str]:
-    """How fast it was, and its speed over refscan's; empty where that was not measured."""
+    """Format the throughput and the ratio to refscan. A value that was not measured is empty."""
     if result is None:
         return "", ""
     own = next((each.seconds for each in findings.ratios(result) if each.peer == _PEER), None)
@@ -86,14 +86,17 @@ def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str
 
 
 def parts(text: str) -> tuple[str, str] | None:
-    """What stands before and after the tables in a page, the marks with it; None without marks."""
+    """Split a page into the text before and after its generated table, including the markers.
+
+    Returns None if a marker is missing.
+    """
     before, begin, rest = text.partition(BEGIN + "\n")
     _, end, after = rest.partition(END)
     return (before + begin, end + after) if begin and end else None
 
 
 def put_into(text: str, findings: Findings) -> str:
-    """A page's text with the tables between its two marks; as it is where it has not both."""
+    """Return the page with a new table between its two markers, or unchanged if one is missing."""
     found = parts(text)
     return f"{found[0]}\n{markdown(findings)}\n{found[1]}" if found else text
 
@@ -117,7 +120,7 @@ def _title(store: BenchmarkStore) -> str:
 
 
 def _rows(findings: Findings, store: BenchmarkStore) -> list[list[str]]:
-    """The table of a store, its head first; without columns that say nothing."""
+    """Return the header and the rows of a store's table, omitting empty columns."""
     results = findings.of(store)
     ratios = {id(result): findings.ratios(result) for result in results}
     peers = list(dict.fromkeys(ratio.peer for each in ratios.values() for ratio in each))

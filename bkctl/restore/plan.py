@@ -1,4 +1,4 @@
-"""Plans a restore: which backups, and which of their files, whole or in part."""
+"""Plan a restore: select the backups, and the files or parts of files to fetch from them."""
 
 from __future__ import annotations
 
@@ -35,15 +35,16 @@ DEFAULT_JOBS = 4
 
 
 class RestoreRequest(Struct, frozen=True):
-    """What to restore: a backup by `name`, the newest that ends by `at` (a TSO), or the newest.
+    """The settings of a restore. The backup is `name`, the newest that ends by `at`, or the newest.
 
-    `target` must not exist, or be empty; with `update` it may also be what an earlier restore of
-    the same chain made. `start_key` and `end_key` are raw user keys, empty for no bound. `jobs`
-    files are fetched at a time. Without `verify` files are taken unread. `cipher` is for encrypted
-    files. `allow_gaps` restores what a chain is whole for, though it has more. `rate_limit` bounds
-    the bytes of files that are read from the storage a second. `tables` limits it to the rows and
-    indexes of those. `store_id` is whose backup the newest one is, where there are several stores'.
-    `partial` restores one that lacks keys, as its store was damaged.
+    `target` must be missing or empty; with `update` it may also be the result of an earlier restore
+    of the same chain. `start_key` and `end_key` are raw user keys, empty for no limit. `jobs` files
+    are fetched concurrently. Without `verify`, the files are not checked. `cipher` decrypts
+    encrypted files. `allow_gaps` restores the complete key ranges of a chain that has gaps.
+    `rate_limit` limits the bytes per second that are read from the storage. `tables` limits the
+    restore to the rows and indexes of those tables. `store_id` selects the store if the repository
+    has backups of several. `partial` permits a backup of a corrupt store, in which keys are
+    missing.
     """
 
     storage: StorageSpec
@@ -64,13 +65,13 @@ class RestoreRequest(Struct, frozen=True):
 
 
 class RestorePlan(Struct, frozen=True):
-    """What a restore does: the backups in order, their files in that order, and what is wrong.
+    """The backups to restore in order, their files in that order, and any corruption found.
 
-    `left_out` counts the files that hold nothing of the window; `damaged_newer` names backups that
-    cannot be read, and that nobody knows to be older than what is restored. `holes` say of which
-    keys the chain is not whole, `uncovered` are those it never had; `limited_to` is the window that
-    the backups were limited to, if to any. `is_held` tells that the target has all of it already.
-    `warnings` are about other backups that the choice of this chain skipped.
+    `left_out` counts the files that have none of the requested keys. `damaged_newer` names corrupt
+    backups that may be newer than the selected one. `holes` are the key ranges for which the chain
+    is incomplete, and `uncovered` those that it never covered. `limited_to` is the key range that
+    the backups were limited to, if any. `is_held` means that the target is already up to date.
+    `warnings` are about other backups that were skipped in favor of this chain.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -86,53 +87,53 @@ class RestorePlan(Struct, frozen=True):
 
     @property
     def end_ts(self) -> int:
-        """The timestamp as of which the data will be."""
+        """The timestamp of the restored data."""
         return self.chain[-1].facts.end_ts or 0
 
     @property
     def size(self) -> int:
-        """The stored bytes of all files to fetch."""
+        """The total stored size of the files to fetch, in bytes."""
         return sum(planned.file.size for planned in self.files)
 
     @property
     def partial(self) -> int:
-        """How many files are taken only in part."""
+        """The number of files of which only some keys are restored."""
         return sum(planned.window is not None for planned in self.files)
 
 
 def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
-    """Find out which files to take, and which keys of them.
+    """Select the files to restore, and the keys to take from each file.
 
-    Raises UsageError for a backup or keys that cannot be, StorageError where the storage fails.
+    Raise UsageError for an unusable backup or key range, and StorageError if the storage fails.
     """
     catalog = read_catalog(storage)
     store_id = request.store_id
     chain = catalog.resolve(request.name, request.at, prefer_whole=True, store_id=store_id)
     if chain[0].facts.is_partial and not request.partial:
         raise UsageError(
-            f"{storage.url}: backup {chain[0].name} is partial: its store was damaged, and keys "
-            "are missing (bkctl show has them); --partial restores what there is"
+            f"{storage.url}: backup {chain[0].name} is partial: its store was corrupt, so keys "
+            "are missing (bkctl show lists them). Add --partial to restore the remaining keys"
         )
     loaded, findings = load_checked_chain(storage, chain, verify=request.verify)
     for each in loaded.backups:
         check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, request.cipher)
     coverage = loaded.coverage
-    asked = KeySet.of([KeyRange(request.start_key, request.end_key)])
+    requested = KeySet.of([KeyRange(request.start_key, request.end_key)])
     if request.tables is not None and not findings:
-        asked &= _keys_of_tables(storage, request, loaded)
-    holes = tuple(hole for hole in coverage.holes if hole.keys & asked)
+        requested &= _keys_of_tables(storage, request, loaded)
+    holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         raise UsageError(
-            f"{storage.url}: backup {chain[-1].name} would not come back whole: {holes[0]}"
+            f"{storage.url}: cannot restore backup {chain[-1].name} completely: {holes[0]}"
             + (f" (and {len(holes) - 1} more)" if len(holes) > 1 else "")
-            + "; restore an earlier one, or with --allow-gaps without those keys"
+            + (". Restore an earlier backup, or add --allow-gaps to restore without those keys")
         )
     files: list[PlannedFile] = []
     left_out = 0
-    # No file of a partial backup has anything of what it lacks, be that thousands of keys.
+    # The files of a partial backup contain none of the lost keys, so they need no filtering.
     usables = [ALL_KEYS] * len(loaded.backups) if chain[0].facts.is_partial else coverage.usable
     for each, usable in zip(loaded.backups, usables, strict=True):
-        wanted, is_plain = usable & asked, _has_plain_keys(each)
+        wanted, is_plain = usable & requested, _has_plain_keys(each)
         for file in sorted(each.meta.files, key=lambda f: (family_of_file(f), f.start_key)):
             parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
             left_out += not parts
@@ -146,14 +147,14 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
         tuple(findings),
         catalog.passed_over(chain, request.name, request.at, store_id=store_id),
         holes,
-        coverage.uncovered & asked,
+        coverage.uncovered & requested,
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
         warnings=catalog.choice_warnings(chain[-1], request.name, request.at, store_id=store_id),
     )
 
 
 def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChain) -> KeySet:
-    """The keys of the tables that are asked for, by their names at the chain's end."""
+    """Return the keys of the requested tables, matched by their names at the end of the chain."""
     assert request.tables is not None
     layers = [
         (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), keys)
@@ -164,8 +165,8 @@ def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChai
     tables = () if is_plain else tuple(tables_at_end(schemas, chain.backups[-1].backup_dir))
     if not (tables or schemas.databases):
         raise UsageError(
-            f"{storage.url}: the backup has no schemas of TiDB, which --filter goes by; name keys "
-            "with --start-key and --end-key"
+            f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "
+            "Select keys with --start-key and --end-key instead"
         )
     return keys_of_tables(tables, request.tables)
 
@@ -176,5 +177,5 @@ def _has_plain_keys(backup: LoadedBackup) -> bool:
 
 def _check_family(planned: PlannedFile, is_raw: bool) -> Iterator[Finding]:
     if not is_raw and planned.family not in (WRITE, DEFAULT):
-        what = f"column family {planned.family!a} is none of a transactional backup"
-        yield Finding(planned.shown_name, None, what)
+        problem = f"column family {planned.family!a} is not valid in a transactional backup"
+        yield Finding(planned.shown_name, None, problem)

@@ -1,5 +1,5 @@
-"""A living cluster: PD and TiKV by gRPC.
+"""Clients for the PD and TiKV servers of a running cluster.
 
-`PdClient` knows the regions, `StoreClient` puts requests to whoever leads them. gRPC is the extra
-`cluster`; no channel may be open in a process that forks later.
+`PdClient` looks up Regions, and `StoreClient` sends requests to their leaders. gRPC comes with the
+`cluster` extra. A process must not fork while a gRPC channel is open.
 """

@@ -1,4 +1,4 @@
-"""Asks regions for many keys: some of one region at a time, whatever regions go through."""
+"""Send requests for many keys in batches per Region, and follow splits and leader changes."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ def answers_by_region(
     *,
     most: int,
 ) -> Iterator[tuple[Sequence[_Item], Any]]:
-    """Yield (items, answer) until all were asked for; user keys ascend, `most` go in a request.
+    """Yield each batch of at most `most` items with its response. The items must be in key order.
 
-    What is asked for may be done twice. Raises ClusterError where a region does not answer in time.
+    A request may be executed twice. Raise ClusterError if a Region does not respond in time.
     """
     first = 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while first < len(items):
         region = stores.region_of(key_of(items[first]))
         end = stores.user_key(region.end_key)
-        own = items[first : first + most]
-        if end and key_of(own[-1]) >= end:
-            own = [item for item in own if key_of(item) < end]
+        batch = items[first : first + most]
+        if end and key_of(batch[-1]) >= end:
+            batch = [item for item in batch if key_of(item) < end]
         try:
-            answer = stores.try_region(region, method, make(own))
+            answer = stores.try_region(region, method, make(batch))
         except RegionRefusedError as e:
             deadline.wait(e.cause, str(e), e.at_least)
             continue
-        yield own, answer
-        first += len(own)
+        yield batch, answer
+        first += len(batch)
         deadline = stores.pd.deadline(DEADLINE_SECONDS)

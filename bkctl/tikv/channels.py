@@ -1,4 +1,4 @@
-"""Connections to the servers of a cluster: one channel an address, with or without TLS."""
+"""Open gRPC channels to the servers of a cluster, one per address, with or without TLS."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _OPTIONS = (
     ("grpc.max_send_message_length", -1),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
-    # Of the machine's proxy variables none is meant for a database's own network.
+    # The machine's HTTP proxy settings are not meant for the database's own network.
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_reconnect_backoff_ms", 3_000),
     ("grpc.initial_reconnect_backoff_ms", 200),
@@ -26,11 +26,11 @@ _OPTIONS = (
 
 
 class Channels:
-    """The channels of one client, made when they are first asked for; for many threads."""
+    """A thread-safe set of gRPC channels, each opened on first use."""
 
     def __init__(self, tls: Tls | None = None) -> None:
-        """Raises UsageError where gRPC is not installed, or a file of `tls` cannot be read."""
-        # What its core writes on stderr is told by our own errors.
+        """Raise UsageError if gRPC is not installed or a TLS file cannot be read."""
+        # bkctl's own errors report what the gRPC core would log to stderr.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         try:
             import grpc  # noqa: F401
@@ -42,7 +42,9 @@ class Channels:
         self._lock = threading.Lock()
 
     def to(self, address: str) -> grpc.Channel:
-        """The channel to `host:port`, or a URL; https:// asks for TLS, as files for it do."""
+        """Return the channel to `host:port` or a URL. https:// or configured
+        TLS files enable TLS.
+        """
         import grpc
 
         with self._lock:
@@ -58,7 +60,9 @@ class Channels:
             return channel
 
     def tls_problem(self, address: str, seconds: float) -> str | None:
-        """What is wrong with TLS to an address that did not answer; None if it is not that."""
+        """Return the TLS problem of an address that did not respond, or None if TLS is not the
+        cause.
+        """
         is_secure, target = self._target(address)
         host, _, port = target.rpartition(":")
         if not is_secure or not port.isdecimal():
@@ -66,14 +70,14 @@ class Channels:
         return try_tls(host.strip("[]"), int(port), self._tls, seconds)
 
     def _target(self, address: str) -> tuple[bool, str]:
-        """Whether TLS is spoken there, and the address without a scheme."""
+        """Return whether the address uses TLS, and the address without its scheme."""
         if "://" not in address:
             return self._tls is not None, address
         url = urlsplit(address)
         return self._tls is not None or url.scheme == "https", url.netloc
 
     def close(self) -> None:
-        """End all connections, and what is under way on them."""
+        """Close all channels, which cancels the requests in flight."""
         with self._lock:
             channels, self._open = list(self._open.values()), {}
         for channel in channels:

@@ -1,7 +1,7 @@
-"""How long a request is tried again, and how long to wait between two tries.
+"""Retry a request with exponential backoff until its deadline.
 
-Waits double from a first one to a longest, by what went wrong; each is cut by chance to between a
-half and the whole of it, so that many clients do not come back at once.
+The delay doubles up to a maximum that depends on the cause. Each delay is randomly reduced by up to
+a half, so that many clients do not retry at the same time.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from bkctl.errors import ClusterError
 
 
 class RetryCause(Enum):
-    """What went wrong; the value is the first and the longest wait, in seconds."""
+    """The reason for a retry. Its value is the first and the longest delay, in seconds."""
 
     MOVED = (0.002, 0.5)
-    """The region changed, or its leader did: who is asked next knows better."""
+    """The Region or its leader changed, so the next attempt uses newer routing information."""
     BUSY = (0.1, 5.0)
     UNREACHABLE = (0.05, 2.0)
 
 
 class Deadline:
-    """One deadline over all tries of a request; threads may share the event that ends it early."""
+    """The deadline for all attempts of a request. Setting the `ended` event ends it early."""
 
     def __init__(self, seconds: float, ended: threading.Event | None = None) -> None:
         self._end = time.monotonic() + seconds
@@ -34,13 +34,13 @@ class Deadline:
 
     @property
     def left(self) -> float:
-        """The seconds that are left, at least 0."""
+        """The remaining seconds, at least 0."""
         return max(0.0, self._end - time.monotonic())
 
     def wait(self, cause: RetryCause, what: str, at_least: float = 0.0) -> None:
-        """Wait before the next try; ClusterError, telling `what` went wrong, if there is no next.
+        """Wait before the next attempt, or raise ClusterError with the text `what` if time is up.
 
-        `at_least`, in seconds, is what a server asked for.
+        `at_least` is the delay in seconds that the server requested.
         """
         first, longest = cause.value
         tries = self._tries.get(cause, 0)
@@ -50,4 +50,4 @@ class Deadline:
         if pause >= self.left:
             raise ClusterError(f"{what}; tried for {self._seconds:.0f} s")
         if self._ended.wait(pause):
-            raise ClusterError(f"{what}; not tried again, as the run ends")
+            raise ClusterError(f"{what}; the request was not retried because the run is ending")

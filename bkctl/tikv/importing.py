@@ -1,8 +1,8 @@
-"""Puts SST files into regions: sent to each of their peers' stores, then taken in by the leader.
+"""Ingest SST files into Regions: upload each file to every replica, then ask the leader to ingest.
 
-TiKV takes a file in only if the region is as it was when the file was sent. What a lost answer
-leaves open is done once more: the same records again change nothing. Source: TiKV's
-src/import/sst_service.rs, check_sst_for_ingestion in components/raftstore.
+TiKV ingests a file only if the Region's epoch is the same as at the upload. If a response is lost,
+the step is repeated, which is safe because ingesting the same records again changes nothing.
+Source: TiKV's src/import/sst_service.rs, and check_sst_for_ingestion in components/raftstore.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
 
 MODE_SECONDS = 600
-"""A store goes back to its normal mode by itself after so long (import.import-mode-timeout)."""
+"""A store leaves import mode by itself after this time (import.import-mode-timeout)."""
 
 _CHUNK = 1 << 20
 _INGEST_SECONDS = 60.0
 _UPLOAD_SECONDS = 30.0
 _UPLOADS = 4
-# Bytes a second that a store takes at least, or it is taken for one that hangs.
+# A store that accepts fewer bytes per second than this is considered to hang.
 _SLOWEST = 1 << 20
 _MODE_TRY_SECONDS = 5.0
 
 
 class SstPart(Struct, frozen=True):
-    """A finished SST file whose records lie between two keys, both in it, as regions have them.
+    """A finished SST file whose records are between two encoded keys, both inclusive.
 
-    It is sent with another `ending` than it has at `path`.
+    The upload replaces the end of the file at `path` with `ending`.
     """
 
     path: Path
@@ -50,7 +50,7 @@ class SstPart(Struct, frozen=True):
     last_key: bytes
 
     def pieces(self) -> Iterator[bytes]:
-        """What is sent, piece by piece."""
+        """Yield the bytes to upload in chunks."""
         left = self.ending.offset
         with self.path.open("rb") as file:
             while chunk := file.read(min(_CHUNK, left)):
@@ -60,7 +60,7 @@ class SstPart(Struct, frozen=True):
 
 
 class Importer:
-    """For many threads; `take` is told of bytes before they are sent, each file's counted once."""
+    """A thread-safe SST importer. `take` is called before bytes are sent, once per file's bytes."""
 
     def __init__(
         self, stores: StoreClient, api_version: int, take: Callable[[int], None] = lambda size: None
@@ -70,10 +70,10 @@ class Importer:
         self._take = take
 
     def put(self, region: Region, part: SstPart, deadline: Deadline) -> None:
-        """Have a region hold a file's records, which must lie in it, as long as `deadline` lasts.
+        """Upload and ingest a file whose keys are all in `region`, retrying until `deadline`.
 
-        Raises RegionRefusedError where it has to be done again, with the region as it is then: the
-        file may have to be cut otherwise. Raises ClusterError where no try can help.
+        Raise RegionRefusedError if the Region changed: the caller must then look it up again, and
+        may have to split the file. Raise ClusterError if a retry cannot help.
         """
         meta = self._meta_of(region, part)
         for number, peer in enumerate(region.peers):
@@ -122,13 +122,16 @@ class Importer:
         *,
         is_first: bool,
     ) -> None:
-        """Have a store keep the file for later, in a few tries."""
+        """Upload the file to one store, with a few retries."""
         for tries in range(_UPLOADS):
             problem = self._send(store_id, meta, part, is_first=is_first and not tries)
-            # After a lost answer the file is there; a store keeps none but whole ones.
+            # After a lost response the file exists, and a store keeps only complete files.
             if not problem or (tries and "FileExists" in problem):
                 return
-            what = f"region {meta.region_id}: store {store_id} does not take a file ({problem})"
+            what = (
+                f"region {meta.region_id}: cannot upload an SST file to store {store_id} "
+                f"({problem})"
+            )
             is_full = "DiskSpaceNotEnough" in problem or "ResourceNotEnough" in problem
             cause = RetryCause.BUSY if is_full else RetryCause.UNREACHABLE
             deadline.wait(cause, what)
@@ -138,14 +141,14 @@ class Importer:
     def _send(
         self, store_id: int, meta: import_sstpb_pb2.SSTMeta, part: SstPart, *, is_first: bool
     ) -> str:
-        """Send a file once; what went wrong, or nothing."""
+        """Upload a file once. Return the error, or an empty string on success."""
         import grpc
 
         def requests() -> Iterator[import_service_pb2.UploadRequest]:
             yield import_service_pb2.UploadRequest(meta=meta)
             for piece in part.pieces():
                 if self._stores.pd.is_ending:
-                    return  # a file that is cut off is refused
+                    return  # The store rejects a truncated file.
                 if is_first:
                     self._take(len(piece))
                 yield import_service_pb2.UploadRequest(data=piece)
@@ -162,34 +165,34 @@ class Importer:
 def import_mode(
     stores: StoreClient, start: bytes, end: bytes, warn: Callable[[str], None]
 ) -> Iterator[None]:
-    """Within the block, stores are in import mode for [start, end); they are normal after it.
+    """Keep the stores in import mode for `[start, end)` within the block.
 
-    `warn` is told of stores that cannot be switched: before the end only speed depends on it, and
-    after it they switch by themselves.
+    A store that cannot be switched is reported to `warn`. Import mode affects only speed, and a
+    store leaves it by itself after a timeout.
     """
     ended = threading.Event()
     keys = import_sstpb_pb2.Range(start=stores.region_key(start), end=stores.region_key(end))
 
-    def switch(mode: import_service_pb2.SwitchMode, told_of: set[int]) -> None:
+    def switch(mode: import_service_pb2.SwitchMode, warned_stores: set[int]) -> None:
         request = import_service_pb2.SwitchModeRequest(mode=mode, ranges=[keys])
         for store in _importing_stores(stores):
             problem = _switch(stores, store, request)
-            if problem and store.id not in told_of:
-                told_of.add(store.id)
+            if problem and store.id not in warned_stores:
+                warned_stores.add(store.id)
                 warn(problem)
 
-    told_of: set[int] = set()
+    warned_stores: set[int] = set()
 
     def renew() -> None:
         while not ended.wait(MODE_SECONDS / 3):
             try:
-                switch(import_service_pb2.Import, told_of)
+                switch(import_service_pb2.Import, warned_stores)
             except ClusterError as e:
-                warn(f"import mode is not renewed: {e}")
+                warn(f"cannot renew the import mode of the stores: {e}")
 
     thread = threading.Thread(target=renew, daemon=True, name="import-mode")
     try:
-        switch(import_service_pb2.Import, told_of)
+        switch(import_service_pb2.Import, warned_stores)
         thread.start()
         yield
     finally:
@@ -199,7 +202,10 @@ def import_mode(
         try:
             switch(import_service_pb2.Normal, set())
         except ClusterError as e:
-            warn(f"stores leave import mode by themselves within {MODE_SECONDS // 60} min: {e}")
+            warn(
+                f"cannot switch the stores back to normal mode: {e}. They leave import mode "
+                f"by themselves within {MODE_SECONDS // 60} min"
+            )
 
 
 def _importing_stores(stores: StoreClient) -> Sequence[StoreInfo]:
@@ -209,7 +215,7 @@ def _importing_stores(stores: StoreClient) -> Sequence[StoreInfo]:
 def _switch(
     stores: StoreClient, store: StoreInfo, request: import_service_pb2.SwitchModeRequest
 ) -> str:
-    """Switch a store, in three tries; what went wrong, or nothing."""
+    """Switch the mode of one store, with retries. Return the error, or an empty string."""
     import grpc
 
     deadline = stores.pd.deadline(_MODE_TRY_SECONDS)
@@ -218,8 +224,10 @@ def _switch(
             stores.services_of(store.id).importer.SwitchMode(request, timeout=_MODE_TRY_SECONDS)
             return ""
         except grpc.RpcError as e:
-            problem = f"store {store.id} does not switch its mode ({told(e)})"
+            problem = f"cannot switch the import mode of store {store.id} ({told(e)})"
         try:
             deadline.wait(RetryCause.UNREACHABLE, problem)
         except ClusterError as e:
-            return f"{e}; it is normal by itself within {MODE_SECONDS // 60} min"
+            return (
+                f"{e}. The store returns to normal mode by itself within {MODE_SECONDS // 60} min"
+            )

@@ -1,8 +1,9 @@
-"""Ends transactions whose client is gone, as every client of a cluster does that meets their locks.
+"""Resolve the locks of transactions whose client is gone, as every TiKV client does.
 
-TiKV judges: a transaction counts for what its primary key came to; one whose time (TTL) is over is
-rolled back, or, if it is an async commit with all of its locks, committed. Then the locks that it
-left are turned into what they stand for. One that is alive is left as it is, and not hurried.
+The status of the primary key decides a transaction. If its TTL has expired, it is rolled back, or
+committed if it is an async commit that has written all of its locks. Its remaining locks are then
+committed or rolled back accordingly. A live transaction is left alone, and its min_commit_ts is not
+pushed.
 
 Source: client-go's txnkv/txnlock (lock_resolver.go), TiKV's check_txn_status.
 """
@@ -25,13 +26,13 @@ _PAGE = 1024
 _KEYS_AT_A_TIME = 256
 _REMEMBERED = 4096
 _MOST_TRIES = 5
-_MOST_TOLD = 200
+_MAX_DETAILS = 200
 _ALIVE = "its transaction is alive"
 _ROLLED_BACK = frozenset({Action.NoAction, Action.TTLExpireRollback, Action.LockNotExistRollback})
 
 
 class OpenLock(Struct, frozen=True):
-    """A lock that stays, as its transaction does not end; keys are user keys."""
+    """A lock that cannot be resolved because its transaction has not ended. Keys are user keys."""
 
     key: bytes
     primary: bytes
@@ -42,78 +43,86 @@ class OpenLock(Struct, frozen=True):
         return f"key {self.key.hex().upper()} is locked since {self.start_ts}: {self.why}"
 
 
-class _End(Struct, frozen=True):
-    """What a transaction came to: `commit_ts` is 0 for one that is rolled back."""
+class _Outcome(Struct, frozen=True):
+    """The outcome of a transaction. `commit_ts` is 0 if it was rolled back."""
 
     commit_ts: int
 
 
 class LockResolver:
-    """For one thread; `ended` are the transactions that it found an end of."""
+    """Resolves locks in a single thread. `ended` counts the transactions that it has resolved."""
 
     def __init__(self, stores: StoreClient) -> None:
         self._stores = stores
-        self._known: dict[int, _End] = {}
+        self._known: dict[int, _Outcome] = {}
         self.ended = 0
 
     def resolve(self, start: bytes, end: bytes, ts: int) -> OpenLock | None:
-        """Take away the locks that keep a snapshot at `ts` of [start, end) from being known.
+        """Resolve the locks that block a read of `[start, end)` at `ts`. An empty end means
+        infinity.
 
-        An empty end is infinity. Returns the first lock that stays, None if there is none: then the
-        leaders of all regions of the range have applied what the locks stood for. Raises
-        ClusterError where the cluster does not answer in time, or contradicts itself.
+        Return the first lock that remains. If there is none, return None: the leaders of all
+        Regions in the range have then applied the outcomes. Raise ClusterError if the cluster does
+        not respond in time or returns inconsistent results.
         """
-        stays: OpenLock | None = None
-        key, tries, before = start, 0, None
+        remaining: OpenLock | None = None
+        key, tries, previous = start, 0, None
         while True:
-            # Nothing is locked by a timestamp that was not given out yet, and TiKV wants no such.
+            # No lock has a timestamp that PD has not issued yet, and TiKV rejects such a timestamp.
             now = self._stores.pd.tso()
             request = kvrpcpb_pb2.ScanLockRequest(
                 start_key=key, end_key=end, max_version=min(ts, now), limit=_PAGE
             )
             page, region = self._stores.scan(lambda store: store.tikv.KvScanLock, request)
-            if page.error.HasField("locked"):  # in memory only, on its way to the store
+            if page.error.HasField("locked"):  # An in-memory lock that is still being written.
                 lock = page.error.locked
                 return OpenLock(lock.key, lock.primary_lock, lock.lock_version, _ALIVE)
             check_answer(page.error)
-            ends, open_lock = self._judge((lock for lock in page.locks if _blocks(lock, ts)), now)
-            tries = tries + 1 if ends == before else 0
-            if ends and tries >= _MOST_TRIES:
-                raise ClusterError(f"region {region.id} keeps locks that it was told to resolve")
-            if ends:
-                self._clear(key, ends)
-                before = ends
-                continue  # look again: the region may have more, or have been split meanwhile
-            stays, before = stays or open_lock, None
+            outcomes, open_lock = self._find_outcomes(
+                (lock for lock in page.locks if _blocks(lock, ts)), now
+            )
+            tries = tries + 1 if outcomes == previous else 0
+            if outcomes and tries >= _MOST_TRIES:
+                raise ClusterError(
+                    f"region {region.id} still has locks after repeated requests to resolve them"
+                )
+            if outcomes:
+                self._clear(key, outcomes)
+                previous = outcomes
+                continue  # Scan again: the Region may have more locks, or may have split.
+            remaining, previous = remaining or open_lock, None
             if len(page.locks) < _PAGE:
                 key = self._stores.user_key(region.end_key)
                 if not key or (end and key >= end):
-                    return stays
+                    return remaining
             else:
                 key = page.locks[-1].key + b"\0"
 
     def end(self, lock: LockInfo) -> OpenLock | None:
-        """Take away a lock that is in the way of a write, with others of its transaction near it.
+        """Resolve a lock that blocks a write, and the other locks of its transaction in that
+        Region.
 
-        Returns it if it stays, as its transaction is alive. Raises as `resolve` does.
+        Return the lock if its transaction is alive. Raise as `resolve` does.
         """
-        ends, stays = self._judge((lock,), self._stores.pd.tso())
+        ends, stays = self._find_outcomes((lock,), self._stores.pd.tso())
         if ends:
             self._clear(lock.key, ends)
         return stays
 
-    def _judge(
+    def _find_outcomes(
         self, locks: Iterable[LockInfo], now: int
-    ) -> tuple[dict[int, _End], OpenLock | None]:
-        """The ends of locks' transactions by start_ts, and the first lock whose has none."""
-        ends: dict[int, _End] = {}
+    ) -> tuple[dict[int, _Outcome], OpenLock | None]:
+        """Return the outcomes of the locks' transactions by start_ts, and the first unresolved
+        lock.
+        """
+        ends: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
         stays = None
         for lock in locks:
             start_ts = lock.lock_version
             if start_ts not in ends and start_ts not in undecided:
-                found = self._end_of(lock, now)
-                if isinstance(found, _End):
+                found = self._find_outcome(lock, now)
+                if isinstance(found, _Outcome):
                     ends[start_ts] = found
                 else:
                     undecided[start_ts] = found
@@ -122,14 +131,17 @@ class LockResolver:
                 stays = OpenLock(lock.key, lock.primary_lock, start_ts, why)
         return ends, stays
 
-    def _end_of(self, lock: LockInfo, now: int) -> _End | str:
-        """What a lock's transaction came to, which ends here if it is over; or why it does not."""
+    def _find_outcome(self, lock: LockInfo, now: int) -> _Outcome | str:
+        """Return the outcome of a lock's transaction, or the reason why it has none yet.
+
+        An expired transaction is rolled back or committed by this call.
+        """
         start_ts = lock.lock_version
         if start_ts not in self._known:
-            if not _is_over(start_ts, lock.lock_ttl, now):
+            if not _has_expired(start_ts, lock.lock_ttl, now):
                 return _ALIVE
             found = self._ask_primary(lock, now)
-            if not isinstance(found, _End):
+            if not isinstance(found, _Outcome):
                 return found
             if len(self._known) >= _REMEMBERED:
                 self._known.clear()
@@ -137,14 +149,14 @@ class LockResolver:
             self.ended += 1
         return self._known[start_ts]
 
-    def _ask_primary(self, lock: LockInfo, now: int) -> _End | str:
+    def _ask_primary(self, lock: LockInfo, now: int) -> _Outcome | str:
         status = self._status(lock, now)
         if status.error.HasField("txn_not_found"):
-            # No trace of the primary, and too late for one: it is not to come any more.
+            # The primary lock is missing and the TTL has expired, so prevent a late prewrite.
             status = self._status(lock, now, rollback_if_not_exist=True)
         check_answer(status.error)
         if status.lock_ttl and status.lock_info.use_async_commit:
-            if not _is_over(lock.lock_version, status.lock_ttl, now):
+            if not _has_expired(lock.lock_version, status.lock_ttl, now):
                 return _ALIVE
             end = self._end_async(status.lock_info)
             if end is not None:
@@ -154,8 +166,8 @@ class LockResolver:
         if status.lock_ttl:
             return _ALIVE
         if not status.commit_version and status.action not in _ROLLED_BACK:
-            return f"the cluster does not decide its transaction (action {status.action})"
-        return _End(status.commit_version)
+            return f"TiKV did not commit or roll back its transaction (action {status.action})"
+        return _Outcome(status.commit_version)
 
     def _status(
         self,
@@ -165,7 +177,9 @@ class LockResolver:
         rollback_if_not_exist: bool = False,
         force_sync_commit: bool = False,
     ) -> CheckTxnStatusResponse:
-        """The state of the primary; with a caller_start_ts, a living one would be hurried."""
+        """Return the primary key's status. A caller_start_ts would push a live transaction, so none
+        is sent.
+        """
         request = kvrpcpb_pb2.CheckTxnStatusRequest(
             primary_key=lock.primary_lock,
             lock_ts=lock.lock_version,
@@ -177,8 +191,10 @@ class LockResolver:
         primary = lock.primary_lock
         return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
 
-    def _end_async(self, primary: LockInfo) -> _End | None:
-        """End an async commit by its secondaries; None if it is to be judged like any other."""
+    def _end_async(self, primary: LockInfo) -> _Outcome | None:
+        """Resolve an async commit from its secondary locks, or return None if
+        it fell back to 2PC.
+        """
         start_ts, commit_ts = primary.lock_version, primary.min_commit_ts
         missing: int | None = None
         for keys, answer in self._by_region(
@@ -188,10 +204,11 @@ class LockResolver:
         ):
             check_answer(answer.error)
             if len(answer.locks) < len(keys):
-                # One is committed or rolled back, and so are all.
+                # If one key is committed or rolled back, the entire transaction is.
                 if missing not in (None, answer.commit_ts):
                     raise ClusterError(
-                        f"transaction {start_ts} has two ends; the cluster is damaged"
+                        f"cannot resolve locks: the keys of transaction {start_ts} have different "
+                        "commit timestamps, so the cluster's data is inconsistent"
                     )
                 missing = answer.commit_ts
                 continue
@@ -199,8 +216,11 @@ class LockResolver:
                 return None
             commit_ts = max(commit_ts, *(lock.min_commit_ts for lock in answer.locks))
         if missing and missing < commit_ts:
-            raise ClusterError(f"transaction {start_ts} was committed too early: {missing}")
-        end = _End(commit_ts if missing is None else missing)
+            raise ClusterError(
+                f"cannot resolve locks: transaction {start_ts} was committed at {missing}, "
+                "before the min_commit_ts of one of its locks"
+            )
+        end = _Outcome(commit_ts if missing is None else missing)
         for _keys, answer in self._by_region(
             [*primary.secondaries, primary.key],
             lambda store: store.tikv.KvResolveLock,
@@ -211,33 +231,35 @@ class LockResolver:
             check_answer(answer.error)
         return end
 
-    def _clear(self, key: bytes, ends: dict[int, _End]) -> None:
-        """Have the region of a key turn all locks of transactions into what they came to."""
+    def _clear(self, key: bytes, ends: dict[int, _Outcome]) -> None:
+        """Commit or roll back all locks of these transactions in the Region that contains `key`."""
         infos = [kvrpcpb_pb2.TxnInfo(txn=ts, status=end.commit_ts) for ts, end in ends.items()]
         request = kvrpcpb_pb2.ResolveLockRequest(txn_infos=infos)
         answer, _region = self._stores.call(key, lambda store: store.tikv.KvResolveLock, request)
         check_answer(answer.error)
 
     def _by_region(self, keys: Iterable[bytes], method: Any, make: Any) -> Iterator[Any]:
-        """Ask for keys, some of one region at a time: (keys, answer) until all were asked for."""
+        """Send the keys in batches per Region, and yield each batch with its response."""
         ordered = sorted(set(keys))
         return answers_by_region(self._stores, ordered, bytes, method, make, most=_KEYS_AT_A_TIME)
 
 
 def _blocks(lock: LockInfo, ts: int) -> bool:
-    """Whether a snapshot at `ts` cannot know what the lock's key holds."""
+    """Return whether the lock blocks a read at `ts`."""
     if lock.lock_type not in (Op.Put, Op.Del):
         return False
     return lock.lock_version <= ts and lock.min_commit_ts <= ts
 
 
-def _is_over(start_ts: int, ttl: int, now: int) -> bool:
+def _has_expired(start_ts: int, ttl: int, now: int) -> bool:
     return physical_ms(start_ts) + ttl < physical_ms(now)
 
 
 def check_answer(error: kvrpcpb_pb2.KeyError) -> None:
-    """Raise ClusterError for an answer that is an error of a key."""
+    """Raise ClusterError if a response contains a key error."""
     if error.ListFields():
         field, value = error.ListFields()[0]
-        told = " ".join(str(value).split())[:_MOST_TOLD]
-        raise ClusterError(f"the cluster cannot tell: {field.name.replace('_', ' ')}: {told}")
+        details = " ".join(str(value).split())[:_MAX_DETAILS]
+        raise ClusterError(
+            f"TiKV rejected a transaction request: {field.name.replace('_', ' ')}: {details}"
+        )

@@ -1,4 +1,4 @@
-"""Regions between the messages of a cluster and what the other rooms know of them."""
+"""Convert Regions between protobuf messages and bkctl's own types."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 
 
 def read_region(region: metapb_pb2.Region, leader: metapb_pb2.Peer | None = None) -> Region:
-    """A region of a message; ClusterError for one that cannot be."""
+    """Convert a Region message. Raise ClusterError if its ID or its key range is invalid."""
     if region.id == 0 or (region.end_key and region.start_key >= region.end_key):
-        raise ClusterError(f"PD tells of a region {region.id} that cannot be; is this PD?")
+        raise ClusterError(
+            f"PD returned Region {region.id} with an invalid ID or key range. Check that --pd "
+            "is the address of a PD server"
+        )
     return Region(
         region.id,
         region.start_key,
@@ -27,7 +30,7 @@ def _read_peer(peer: metapb_pb2.Peer) -> Peer:
 
 
 def context_of(region: Region, peer: Peer, api_version: int) -> kvrpcpb_pb2.Context:
-    """What tells a store which region, as of which epoch, and which of its peers are meant."""
+    """Return the request context that addresses one peer of a Region at its current epoch."""
     context = kvrpcpb_pb2.Context(
         region_id=region.id,
         region_epoch=metapb_pb2.RegionEpoch(
@@ -38,6 +41,6 @@ def context_of(region: Region, peer: Peer, api_version: int) -> kvrpcpb_pb2.Cont
         ),
         request_source="external_bkctl",
     )
-    # An enum's value as a number is what its field takes, which the stubs do not say.
+    # The field accepts the enum's number, although the stubs do not declare that.
     context.api_version = api_version  # type: ignore[assignment]
     return context

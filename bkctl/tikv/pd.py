@@ -1,6 +1,7 @@
-"""PD, the cluster's placement driver: its leader answers, the others know who that is.
+"""A gRPC client for PD. Requests go to the PD leader, which any member can identify.
 
-Keys are here as PD has them: memcomparable in transactional and V2 clusters, plain in raw V1 ones.
+Keys are in PD's form: memcomparable in transactional and API V2 clusters, and unencoded in RawKV
+clusters of API V1.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
     from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
 
 DEADLINE_SECONDS = 30.0
-"""For an answer of PD, whoever leads it meanwhile."""
+"""The time limit for a PD request, including leader changes."""
 
-# Long enough for a new leader to be elected, short for who mistyped an address.
+# Long enough for a leader election, and short enough to report a mistyped address quickly.
 _FIRST_SECONDS = 10.0
 _TRY_SECONDS = 10.0
 _TLS_SECONDS = 1.0
@@ -44,9 +45,9 @@ _A = TypeVar("_A", bound=_Answer)
 
 
 class StoreInfo(Struct, frozen=True):
-    """A store of the cluster: `address` serves gRPC, and `status_address`, if any, HTTP.
+    """A store of the cluster. `address` serves gRPC, and `status_address`, if any, serves HTTP.
 
-    `import_address` is where it takes files: of a TiFlash another one than where clients read.
+    `import_address` accepts SST uploads. For TiFlash it differs from the address for reads.
     """
 
     id: int
@@ -60,7 +61,9 @@ class StoreInfo(Struct, frozen=True):
 
 
 class PdClient:
-    """A context manager; threads may share it. All raise ClusterError where PD does not answer."""
+    """A thread-safe PD client and context manager. Methods raise ClusterError if PD does not
+    respond.
+    """
 
     def __init__(
         self,
@@ -69,17 +72,17 @@ class PdClient:
         *,
         seconds: float = DEADLINE_SECONDS,
     ) -> None:
-        """Look for the leader at `endpoints`: HOST:PORT or URLs, separated by commas.
+        """Find the PD leader through `endpoints`: comma-separated HOST:PORT addresses or URLs.
 
-        Answers are waited for as long as `seconds`. Raises UsageError where none of them is a PD
-        that answers.
+        `seconds` is the time limit for each request. Raise UsageError if no endpoint is a
+        responding PD.
         """
         self._given = tuple(
             each.strip().rstrip("/") for each in endpoints.split(",") if each.strip()
         )
         if not self._given:
             raise UsageError(
-                f"--pd {endpoints!a} names no PD; check --pd: HOST:PORT[,HOST:PORT...]"
+                f"--pd {endpoints!a} contains no address; check --pd: HOST:PORT[,HOST:PORT...]"
             )
         self._seconds, self._ended = seconds, threading.Event()
         self._channels = Channels(tls)
@@ -91,7 +94,7 @@ class PdClient:
             self._find_leader(self.deadline(min(seconds, _FIRST_SECONDS)))
         except ClusterError as e:
             self.close()
-            hint = "" if tls else ", and give --ca if the cluster has TLS"
+            hint = "" if tls else ", and specify --ca if the cluster uses TLS"
             raise UsageError(f"{e}; check --pd{hint}") from None
         except BaseException:
             self.close()
@@ -104,26 +107,26 @@ class PdClient:
         self.close()
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         self._channels.close()
 
     @property
     def cluster_id(self) -> int:
-        """The cluster's own number."""
+        """The ID of the cluster."""
         return self._cluster_id
 
     @property
     def channels(self) -> Channels:
-        """The connections, which the stores' client shares."""
+        """The gRPC channels, which `StoreClient` shares."""
         return self._channels
 
     def deadline(self, seconds: float | None = None) -> Deadline:
-        """A deadline that ends early when this client's run does."""
+        """Return a deadline that expires early when this client shuts down."""
         return Deadline(self._seconds if seconds is None else seconds, self._ended)
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """Within the block, whoever waits to ask again gives up: threads are to end."""
+        """Make all threads that are waiting to retry give up within the block."""
         self._ended.set()
         try:
             yield
@@ -132,7 +135,9 @@ class PdClient:
 
     @contextmanager
     def threads(self, count: int, name: str) -> Iterator[Threads]:
-        """Threads that may ask the cluster; when the block ends, they are told to, and have."""
+        """Provide a thread pool for cluster requests, and stop and join its threads when the block
+        ends.
+        """
         threads = Threads(count, thread_name_prefix=name)
         try:
             yield threads
@@ -142,16 +147,16 @@ class PdClient:
 
     @property
     def is_ending(self) -> bool:
-        """Whether threads are to end."""
+        """Whether the client's threads have been asked to stop."""
         return self._ended.is_set()
 
     def wait(self, seconds: float) -> None:
-        """Let time pass; ClusterError once this client's run ends."""
+        """Sleep for `seconds`. Raise ClusterError if the client shuts down first."""
         if self._ended.wait(seconds):
-            raise ClusterError("the run ends")
+            raise ClusterError("the wait for the cluster was cancelled because the run is ending")
 
     def tso(self) -> int:
-        """A new timestamp, after all that the cluster has given out before."""
+        """Return a new timestamp from PD, which is later than all that PD issued before."""
 
         def ask(pd: PDStub, timeout: float) -> pdpb_pb2.TsoResponse:
             request = pdpb_pb2.TsoRequest(header=self._header(), count=1)
@@ -159,13 +164,13 @@ class PdClient:
             try:
                 return next(answers)
             except StopIteration:
-                raise ClusterError("PD gives no timestamp") from None
+                raise ClusterError("PD returned no timestamp in its response") from None
 
         timestamp = self._ask(ask).timestamp
         return compose(timestamp.physical, timestamp.logical)
 
     def stores(self) -> tuple[StoreInfo, ...]:
-        """All stores but those that are gone for good."""
+        """Return all stores except those in the Tombstone state."""
         request = pdpb_pb2.GetAllStoresRequest(header=self._header(), exclude_tombstone_stores=True)
         answer = self._ask(lambda pd, timeout: pd.GetAllStores(request, timeout=timeout))
         return tuple(
@@ -173,21 +178,23 @@ class PdClient:
         )
 
     def region_of(self, key: bytes) -> Region:
-        """The region that `key` is in, as PD knows it now; with its leader if there is one."""
+        """Return the Region that contains `key`, with its leader if PD knows one."""
         request = pdpb_pb2.GetRegionRequest(header=self._header(), region_key=key)
         deadline = self.deadline()
         while True:
             answer = self._ask(lambda pd, timeout: pd.GetRegion(request, timeout=timeout), deadline)
             if answer.HasField("region"):
                 return read_region(answer.region, answer.leader)
-            # Between a split and the heartbeats of both halves there may be none.
-            deadline.wait(RetryCause.MOVED, f"PD knows no region of key {key.hex().upper()}")
+            # After a split, PD may have no Region until both halves have sent a heartbeat.
+            deadline.wait(
+                RetryCause.MOVED, f"PD has no Region that contains key {key.hex().upper()}"
+            )
 
     def scan_regions(self, start: bytes, end: bytes = b"") -> Iterator[Region]:
-        """The regions that touch [start, end), in key order, an empty end being infinity.
+        """Yield the Regions that overlap `[start, end)` in key order. An empty end means infinity.
 
-        They leave no gap and do not overlap: where a piece of PD's answer does not go on from the
-        last one, as regions change meanwhile, it is asked for again.
+        The result has no gaps or overlaps. If Regions change during the scan, the affected page is
+        requested again.
         """
         key, deadline = start, self.deadline()
         while True:
@@ -215,7 +222,7 @@ class PdClient:
             yield read_region(found.region, found.leader)
 
     def scatter(self, region_ids: Iterable[int], group: str) -> None:
-        """Have regions spread over the stores, those of a group evenly; `is_moving` tells when."""
+        """Ask PD to scatter Regions, evenly within `group`. `is_moving` reports the progress."""
         request = pdpb_pb2.ScatterRegionRequest(
             header=self._header(),
             regions_id=region_ids,
@@ -226,7 +233,7 @@ class PdClient:
         self._ask(lambda pd, timeout: pd.ScatterRegion(request, timeout=timeout))
 
     def is_moving(self, region_id: int) -> bool:
-        """Whether an operator of `scatter` is still at work on the region."""
+        """Return whether a scatter operator is still running for the Region."""
         request = pdpb_pb2.GetOperatorRequest(header=self._header(), region_id=region_id)
         answer = self._ask(
             lambda pd, timeout: pd.GetOperator(request, timeout=timeout), refusals=True
@@ -238,16 +245,16 @@ class PdClient:
         )
 
     def gc_safe_point(self) -> int:
-        """The timestamp up to which old versions may be gone."""
+        """Return the GC safe point: versions older than this timestamp may have been removed."""
         request = pdpb_pb2.GetGCSafePointRequest(header=self._header())
         answer = self._ask(lambda pd, timeout: pd.GetGCSafePoint(request, timeout=timeout))
         return answer.safe_point
 
     def hold_gc(self, service: str, ts: int, seconds: int) -> int:
-        """Keep versions as of `ts` for so many seconds, 0 for no more; a service has one such.
+        """Set the service GC safe point of `service` to `ts` for `seconds`, or remove it with 0.
 
-        The earliest that all services keep is returned: where it is later than `ts`, that was too
-        late, and nothing has changed.
+        Return the minimum of all service safe points. If that is later than `ts`, PD did not set
+        it.
         """
         request = pdpb_pb2.UpdateServiceGCSafePointRequest(
             header=self._header(), service_id=service.encode(), TTL=seconds, safe_point=ts
@@ -267,7 +274,9 @@ class PdClient:
         *,
         refusals: bool = False,
     ) -> _A:
-        """The leader's answer; with `refusals` also one that says what is wrong."""
+        """Send a request to the PD leader, with retries. With `refusals`, return error responses
+        too.
+        """
         import grpc
 
         from bkctl.codec.proto.pdpb_pb2_grpc import PDStub
@@ -284,12 +293,12 @@ class PdClient:
             else:
                 if refusals or not answer.header.HasField("error"):
                     return answer
-                problem = f"PD at {leader} refuses: {answer.header.error.message}"
+                problem = f"PD at {leader} rejected the request: {answer.header.error.message}"
             deadline.wait(RetryCause.UNREACHABLE, problem)
             self._find_leader(deadline)
 
     def _find_leader(self, deadline: Deadline) -> None:
-        """Ask all that are known, until one of this cluster says who leads."""
+        """Ask each known PD member in turn until a member of this cluster names the leader."""
         while True:
             problems, is_hopeless = [], not self._members
             for endpoint in dict.fromkeys((*self._members, *self._given)):
@@ -322,7 +331,7 @@ class PdClient:
         found = answer.header.cluster_id
         with self._lock:
             if self._cluster_id and found != self._cluster_id:
-                return f"belongs to cluster {found}, not to {self._cluster_id}"
+                return f"this PD belongs to cluster {found}, not to {self._cluster_id}"
             self._cluster_id = found
             self._leader = answer.leader.client_urls[0]
             self._members = tuple(url for each in answer.members for url in each.client_urls[:1])
@@ -330,7 +339,7 @@ class PdClient:
 
 
 def told(error: Exception) -> str:
-    """What a failed call says, short and in one line."""
+    """Return a short, one-line description of a failed gRPC call."""
     import grpc
 
     if isinstance(error, grpc.Call):

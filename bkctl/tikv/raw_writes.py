@@ -1,4 +1,4 @@
-"""Writes raw pairs, as clients do: the last one to write a key wins, and nobody is told."""
+"""Write RawKV pairs as a client does: without conflict detection, so the last write wins."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ _REQUEST_KEYS = 1024
 
 
 class RawChange(Struct, frozen=True):
-    """What a raw user key is to hold; `value` None is nothing. `ttl` is in seconds, 0 for ever."""
+    """The new value of a raw user key, or None to delete it. `ttl` is in
+    seconds, 0 for no expiry.
+    """
 
     key: bytes
     value: bytes | None
@@ -24,21 +26,21 @@ class RawChange(Struct, frozen=True):
 
 
 def write_raw(stores: StoreClient, family: str, changes: Sequence[RawChange]) -> None:
-    """Write changes, whose keys ascend: a few MiB at most. `family` is empty with API V2.
+    """Write at most a few MiB of changes, which must be in key order. `family` is empty in API V2.
 
-    Raises ClusterError where a region does not take them; what is written until then stays.
+    Raise ClusterError if a Region rejects them. Changes that were already written remain.
     """
     puts = [change for change in changes if change.value is not None]
     deletes = [change for change in changes if change.value is None]
 
-    def put(own: Sequence[RawChange]) -> kvrpcpb_pb2.RawBatchPutRequest:
-        pairs = [kvrpcpb_pb2.KvPair(key=each.key, value=each.value or b"") for each in own]
-        # Stores without a time to live refuse any.
-        ttls = [each.ttl for each in own] if any(each.ttl for each in own) else []
+    def put(batch: Sequence[RawChange]) -> kvrpcpb_pb2.RawBatchPutRequest:
+        pairs = [kvrpcpb_pb2.KvPair(key=each.key, value=each.value or b"") for each in batch]
+        # A store without TTL support rejects a request that has TTLs.
+        ttls = [each.ttl for each in batch] if any(each.ttl for each in batch) else []
         return kvrpcpb_pb2.RawBatchPutRequest(pairs=pairs, cf=family, ttls=ttls)
 
-    def delete(own: Sequence[RawChange]) -> kvrpcpb_pb2.RawBatchDeleteRequest:
-        return kvrpcpb_pb2.RawBatchDeleteRequest(keys=[each.key for each in own], cf=family)
+    def delete(batch: Sequence[RawChange]) -> kvrpcpb_pb2.RawBatchDeleteRequest:
+        return kvrpcpb_pb2.RawBatchDeleteRequest(keys=[each.key for each in batch], cf=family)
 
     _ask(stores, puts, lambda store: store.tikv.RawBatchPut, put)
     _ask(stores, deletes, lambda store: store.tikv.RawBatchDelete, delete)
@@ -49,5 +51,5 @@ def _ask(stores: StoreClient, changes: Sequence[RawChange], method: Any, make: A
         stores, changes, lambda change: change.key, method, make, most=_REQUEST_KEYS
     ):
         if answer.error:
-            told = " ".join(answer.error.split())[:200]
-            raise ClusterError(f"the cluster refuses to write: {told}")
+            details = " ".join(answer.error.split())[:200]
+            raise ClusterError(f"TiKV rejected a RawKV write: {details}")

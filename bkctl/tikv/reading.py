@@ -1,4 +1,4 @@
-"""Reads pairs back through a cluster, region by region, in pieces of about a MiB."""
+"""Read key-value pairs from a running cluster, Region by Region, in batches of about 1 MiB."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ Pairs = Iterator[tuple[bytes, bytes]]
 
 
 def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
-    """The pairs of user keys `[start, end)` that a transaction of `ts` sees, in order.
+    """Yield the pairs of the user keys `[start, end)` that are visible at `ts`, in key order.
 
-    Raises ClusterError where a lock hides one.
+    Raise ClusterError if a lock blocks the read.
     """
 
     def ask(key: bytes, limit: int) -> tuple[Any, Region]:
@@ -34,10 +34,9 @@ def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
 
 
 def raw_pairs(stores: StoreClient, family: str, start: bytes, end: bytes) -> Pairs:
-    """The raw pairs of `[start, end)` in a column family, in order; `family` is empty with API V2.
+    """Yield the RawKV pairs of `[start, end)` in key order. `family` is empty in API V2.
 
-    Of a transactional V1 cluster they are the records themselves: keys are then as regions have
-    them, timestamps behind them.
+    In a transactional API V1 cluster, this yields the MVCC records: encoded keys with timestamps.
     """
 
     def ask(key: bytes, limit: int) -> tuple[Any, Region]:
@@ -63,10 +62,10 @@ def _pairs(
             continue
         problem = next((pair.error for pair in found if pair.HasField("error")), None)
         if problem is not None:
-            what = _what(problem)
+            what = _describe_key_error(problem)
             if not problem.HasField("locked"):
-                raise ClusterError(f"the cluster refuses to read: {what}")
-            deadline.wait(RetryCause.BUSY, f"a read is held up: {what}")
+                raise ClusterError(f"TiKV rejected a read: {what}")
+            deadline.wait(RetryCause.BUSY, f"a read is blocked by a transaction: {what}")
             continue
         pairs = [(pair.key, pair.value) for pair in found]
         yield from pairs
@@ -81,7 +80,7 @@ def _pairs(
         limit = max(1, min(_MOST, limit * 4, _PIECE_BYTES // size))
 
 
-def _what(error: kvrpcpb_pb2.KeyError) -> str:
+def _describe_key_error(error: kvrpcpb_pb2.KeyError) -> str:
     if error.HasField("locked"):
         return f"key {error.locked.key.hex().upper()} is locked since {error.locked.lock_version}"
     return " ".join((error.abort or error.retryable or str(error)).split())

@@ -1,4 +1,4 @@
-"""Why a region's peer did not do what it was asked for, and what is to be done about it.
+"""Classify the Region errors that TiKV returns, and decide how to retry each.
 
 Source: what client-go (internal/locate/region_request.go) does at each of errorpb's errors.
 """
@@ -12,11 +12,10 @@ from bkctl.tikv.deadline import RetryCause
 
 
 class RegionRefusedError(ClusterError):
-    """One try at a region that failed; another may not, once `cause` has been waited for.
+    """A failed request to a Region that may succeed after the backoff for `cause`.
 
-    `is_changed` says that the region is another one now, or that what was sent to it is gone: all
-    that was made ready for it has to be so again. `at_least` is the wait, in seconds, that the
-    store asks for.
+    `is_changed` means that the Region's epoch changed or that an uploaded file is gone, so the
+    request must be prepared again. `at_least` is the delay in seconds that the store requested.
     """
 
     def __init__(
@@ -29,7 +28,7 @@ class RegionRefusedError(ClusterError):
 
 
 class AnswerTooLargeError(ClusterError):
-    """An answer that is too large to be sent: less has to be asked for."""
+    """The response would exceed gRPC's size limit, so the caller must request fewer keys."""
 
 
 _CHANGED = (
@@ -50,7 +49,7 @@ _WAITING = (
 
 
 def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> ClusterError:
-    """The error that stands for a region error; no RegionRefusedError if no try can help."""
+    """Convert a Region error to an exception: RegionRefusedError if a retry can help."""
     where = f"region {region.id} on store {store_id}"
     kind = next((field.name for field, _ in error.ListFields() if field.name != "message"), "")
     what = f"{where}: {kind.replace('_', ' ') or error.message or 'refused'}"

@@ -1,10 +1,10 @@
-"""Keeps PD from moving and merging regions while data is put into them.
+"""Pause PD's balancing and Region merging while data is ingested.
 
-As br does: schedulers are paused, and some of their settings changed, for five minutes each time,
-so that all is as before soon after whoever asked for it dies. Source: br/pkg/pdutil/pd.go.
+As br does, bkctl pauses the schedulers and changes their settings for five minutes at a time, so PD
+returns to normal soon if the process dies. Source: br/pkg/pdutil/pd.go.
 
-A PD that has only just started to lead has no schedulers: they come once it has heard of most
-regions. So there may be new ones at any time.
+A newly elected PD leader starts its schedulers only after most Regions have sent a heartbeat, so
+new schedulers can appear at any time.
 
     POST /pd/api/v1/schedulers/<name>        {"delay": seconds}, 0 to resume
     POST /pd/api/v1/config?ttlSecond=<n>     {"schedule.<name>": value...}, 0 to take it back
@@ -46,10 +46,10 @@ _NO_LIMIT = (1 << 31) - 1
 def paused_schedulers(
     urls: str, store_count: int, warn: Callable[[str], None], tls: Tls | None = None
 ) -> Iterator[None]:
-    """Within the block, PD's balancing is off; whatever ends it, it is on again.
+    """Keep PD's balancing schedulers paused within the block, and resume them when it ends.
 
-    `warn` is told where the pause cannot be renewed, or ended, before it ends by itself. Raises
-    ClusterError where PD does not pause.
+    A failure to renew or end the pause is reported to `warn`. Raise ClusterError if PD does not
+    pause.
     """
     pause = _Pause(urls, tls, store_count)
     ended = threading.Event()
@@ -57,7 +57,7 @@ def paused_schedulers(
     def renew() -> None:
         renewed = time.monotonic()
         while not ended.wait(_LOOK_SECONDS):
-            if time.monotonic() < renewed + PAUSE_SECONDS / 3 and not pause.lacks_any():
+            if time.monotonic() < renewed + PAUSE_SECONDS / 3 and not pause.has_new_schedulers():
                 continue
             try:
                 pause.ask(PAUSE_SECONDS)
@@ -80,11 +80,14 @@ def paused_schedulers(
         try:
             pause.ask(0)
         except UsageError as e:
-            warn(f"PD's schedulers go on by themselves within {PAUSE_SECONDS // 60} minutes: {e}")
+            warn(
+                f"cannot resume PD's schedulers: {e}. They resume by themselves within "
+                f"{PAUSE_SECONDS // 60} minutes"
+            )
 
 
 class _Pause:
-    """What is paused, and which settings are changed, as they were found."""
+    """The schedulers that are paused, and the changed settings with their original values."""
 
     def __init__(self, urls: str, tls: Tls | None, store_count: int) -> None:
         self._urls, self._tls = urls, tls
@@ -93,12 +96,14 @@ class _Pause:
         except UsageError as e:
             raise ClusterError(f"PD's schedulers cannot be paused: {e}") from None
         self._names: frozenset[str] = frozenset()
-        wanted = _wanted(found, store_count)
+        wanted = _ingest_settings(found, store_count)
         self._changed = {f"schedule.{name}": value for name, value in wanted.items()}
         self._found = {f"schedule.{name}": found[name] for name in wanted}
 
     def ask(self, seconds: int) -> None:
-        """Pause for so many seconds from now, 0 to go on; UsageError naming what PD refused."""
+        """Pause for `seconds` from now, or resume with 0. Raise UsageError if
+        PD rejects a request.
+        """
         if seconds:
             self._names |= self._running()
         problems = []
@@ -110,8 +115,8 @@ class _Pause:
         if problems:
             raise UsageError("; ".join(problems))
 
-    def lacks_any(self) -> bool:
-        """Whether schedulers have come since the last pause, as far as PD tells."""
+    def has_new_schedulers(self) -> bool:
+        """Return whether PD has started schedulers that are not paused yet."""
         try:
             return not self._running() <= self._names
         except UsageError:
@@ -128,8 +133,8 @@ class _Pause:
         return []
 
 
-def _wanted(found: dict[str, object], store_count: int) -> dict[str, object]:
-    """The settings while data comes in, of those that this PD has."""
+def _ingest_settings(found: dict[str, object], store_count: int) -> dict[str, object]:
+    """Return the scheduling settings to use during an ingest, limited to those that this PD has."""
     wanted: dict[str, object] = {
         "max-merge-region-keys": 0,
         "max-merge-region-size": 0,
@@ -147,11 +152,11 @@ def _names(document: object) -> list[str]:
     if document is None:
         return []
     if not isinstance(document, list) or not all(isinstance(name, str) for name in document):
-        raise ValueError("the answer is no list of schedulers; is this PD?")
+        raise ValueError("the response is not a list of schedulers; is this PD?")
     return document
 
 
 def _settings(document: object) -> dict[str, object]:
     if not isinstance(document, dict):
-        raise ValueError("the answer holds no settings; is this PD?")
+        raise ValueError("the response contains no scheduling settings; is this PD?")
     return document

@@ -1,4 +1,4 @@
-"""Splits regions at given keys and has PD spread them, so that much data comes to many stores."""
+"""Split Regions and have PD scatter them, so that ingested data is spread over the stores."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _LOOK_SECONDS = 0.2
 
 
 def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
-    """Have regions begin at user keys, which ascend; give the numbers of those split.
+    """Split Regions at the sorted user keys, and return the IDs of the resulting Regions.
 
-    Raises ClusterError where a region is not split in time.
+    Raise ClusterError if a split does not complete in time.
     """
-    made: dict[int, None] = {}
+    region_ids: dict[int, None] = {}
     first = 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)
     while first < len(keys):
@@ -37,19 +37,19 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
             except RegionRefusedError as e:
                 deadline.wait(e.cause, str(e), e.at_least)
                 continue
-            made |= dict.fromkeys(part.id for part in answer.regions)
+            region_ids |= dict.fromkeys(part.id for part in answer.regions)
             stores.learn(answer.regions, region)
         first += inside
         deadline = stores.pd.deadline(DEADLINE_SECONDS)
-    return list(made)
+    return list(region_ids)
 
 
 def scatter_regions(
     stores: StoreClient, region_ids: Sequence[int], warn: Callable[[str], None]
 ) -> None:
-    """Have PD spread regions over the stores, and wait until it has; `warn` where it does not.
+    """Ask PD to scatter Regions and wait until it has. A failure is only reported to `warn`.
 
-    Data can be put into regions that are not spread: only its stores are then fewer.
+    Data can be ingested without scattering, but is then spread over fewer stores.
     """
     pd = stores.pd
     try:
@@ -59,8 +59,11 @@ def scatter_regions(
         moving = list(region_ids)
         while moving := [region_id for region_id in moving if pd.is_moving(region_id)]:
             if time.monotonic() > end:
-                warn(f"PD is still spreading {len(moving)} regions; going on meanwhile")
+                warn(
+                    f"PD is still scattering {len(moving)} Regions; the restore continues "
+                    "without waiting"
+                )
                 return
             pd.wait(_LOOK_SECONDS)
     except ClusterError as e:
-        warn(f"regions are not spread evenly: {e}")
+        warn(f"cannot scatter the Regions evenly over the stores: {e}")

@@ -1,7 +1,7 @@
-"""Statements to a TiDB server, by the MySQL protocol.
+"""Run SQL statements on a TiDB server through the MySQL protocol.
 
-Each session has sql_mode '' and the time zone UTC, as statements of `tidb.create_table` want it,
-and looks at no foreign keys.
+Each session uses sql_mode '' and the UTC time zone, which the statements of `bkctl.tidb.schema.ddl`
+require, and does not check foreign keys.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ _SETTINGS = (
 
 
 class SqlServer(Struct, frozen=True):
-    """Where a TiDB listens, and who we are there; with `ca`, it must show a certificate of that."""
+    """The address of a TiDB server and the credentials for it. `ca` enables TLS
+    with verification.
+    """
 
     host: str
     port: int = DEFAULT_PORT
@@ -40,12 +42,12 @@ class SqlServer(Struct, frozen=True):
     def at(
         cls, address: str, user: str = "root", password: str = "", ca: Path | None = None
     ) -> SqlServer:
-        """That at `host:port`; UsageError for what is none."""
+        """Parse `host:port`. Raise UsageError if the address is invalid."""
         host, colon, port = address.rpartition(":")
         if not colon or (":" in host and not host.startswith("[")):
             host, port = address, str(DEFAULT_PORT)
         if not host or not (port.isascii() and port.isdecimal()) or not 0 < int(port) < 1 << 16:
-            raise UsageError(f"--tidb {address!a} is no address; write HOST:PORT")
+            raise UsageError(f"--tidb {address!a} is not a valid address; write HOST:PORT")
         return cls(host.strip("[]"), int(port), user, password, ca)
 
     def __str__(self) -> str:
@@ -53,7 +55,7 @@ class SqlServer(Struct, frozen=True):
 
 
 class SqlError(ClusterError):
-    """What a server says to a statement that it does not do; `code` is MySQL's."""
+    """A statement failed. `code` is the MySQL error number."""
 
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
@@ -65,10 +67,12 @@ class StatementRejectedError(SqlError):
 
 
 class SqlClient:
-    """A session, made anew where it was lost between two statements; for one thread at a time."""
+    """A SQL session that reconnects between statements if needed. Statements run one at a time."""
 
     def __init__(self, server: SqlServer) -> None:
-        """Connect; UsageError where PyMySQL is missing or the user may not, else ClusterError."""
+        """Connect. Raise UsageError if PyMySQL is missing or access is denied,
+        else ClusterError.
+        """
         self.server = server
         self._lock = threading.Lock()
         self._connection = self._connect()
@@ -93,7 +97,7 @@ class SqlClient:
                 ssl_verify_identity=True if server.ca else None,
             )
         except (pymysql.MySQLError, OSError, RuntimeError) as e:
-            code, message = _told(e)
+            code, message = _parse_error(e)
             if code in _DENIED:
                 raise UsageError(
                     f"{server}: {message}; check --tidb-user, and BKCTL_TIDB_PASSWORD or "
@@ -109,12 +113,14 @@ class SqlClient:
         self.close()
 
     def close(self) -> None:
-        """End the session, and what it is doing."""
+        """Close the session, which cancels its running statement."""
         if self._connection.open:
             self._connection.close()
 
     def rows(self, statement: str, *values: object) -> Sequence[tuple[Any, ...]]:
-        """What a statement gives, its `%s` being `values`; SqlError where it is not done."""
+        """Run a statement with `values` for its `%s` placeholders and return its rows, or raise
+        SqlError.
+        """
         import pymysql
 
         with self._lock:
@@ -124,13 +130,13 @@ class SqlClient:
                     cursor.execute(statement, values or None)
                     return tuple(cursor.fetchall())
             except (pymysql.MySQLError, OSError) as e:
-                code, message = _told(e)
+                code, message = _parse_error(e)
                 is_lost = not code or code in _CLIENT_ERRORS or isinstance(e, OSError)
                 error = SqlError if is_lost else StatementRejectedError
                 raise error(f"{self.server}: {message} (error {code})", code) from None
 
     def _check_session(self) -> None:
-        """Have a session that answers: servers, and what stands before them, end idle ones."""
+        """Reconnect if necessary, because servers and proxies close idle sessions."""
         import pymysql
 
         try:
@@ -139,12 +145,12 @@ class SqlClient:
             self._connection = self._connect()
 
 
-# Of access: by password, to a database, by host, by certificate.
+# Access denied: for the database, the password, the host, or the lack of TLS.
 _DENIED = frozenset({1044, 1045, 1130, 1698, 3159})
 
 
-def _told(error: Exception) -> tuple[int, str]:
-    """MySQL's number of an error, 0 for none, and its text on one line."""
+def _parse_error(error: Exception) -> tuple[int, str]:
+    """Return the MySQL error number (0 if there is none) and the error's text on one line."""
     code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
     text = str(error.args[1]) if len(error.args) > 1 else str(error) or type(error).__name__
     return code, " ".join(text.split())

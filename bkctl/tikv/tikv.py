@@ -1,7 +1,7 @@
-"""The stores of a cluster: each request goes to whoever leads the region of its key.
+"""A gRPC client for TiKV that sends each request to the leader of its key's Region.
 
-Where that has changed, or a store is busy or gone, it is tried again within a deadline: so whatever
-is asked for may be done twice.
+If the leader changed, or a store is busy or unreachable, the request is retried until a deadline. A
+request may therefore be executed twice.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
 DEADLINE_SECONDS = 60.0
-"""For a request, whatever its region goes through meanwhile."""
+"""The time limit for a request, including Region splits and leader changes."""
 
 API_V2 = 2
 _TRY_SECONDS = 20.0
-# A store that answers so will not answer otherwise.
+# A retry cannot change these gRPC status codes.
 _FINAL_CODES = frozenset({"UNIMPLEMENTED", "INVALID_ARGUMENT", "PERMISSION_DENIED"})
 
 _Request = TypeVar("_Request", bound=Any)
@@ -42,22 +42,22 @@ _MOST = 1 << 16
 
 
 class Services(Struct, frozen=True):
-    """What a store serves."""
+    """The gRPC stubs of one store."""
 
     tikv: TikvStub
     importer: ImportSSTStub
 
 
 Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]"]
-"""Which of a store's calls is meant: `lambda store: store.tikv.KvScan`."""
+"""Selects a store's RPC, for example `lambda store: store.tikv.KvScan`."""
 
 
 class StoreClient:
-    """For many threads, and as long as its PdClient is open.
+    """A thread-safe TiKV client that is usable while its PdClient is open.
 
-    Keys are user keys, as transactions and raw requests have them. `api_version` is that of the
-    requests (0 V1, 2 V2), `is_raw` says that they are for raw keys. `is_encoded` tells whether
-    regions have keys in memcomparable form.
+    Keys are user keys, as in transactional and RawKV requests. `api_version` is that of the
+    requests (0 for V1, 2 for V2), and `is_raw` selects RawKV. `is_encoded` is whether Region
+    boundaries are memcomparable-encoded.
     """
 
     def __init__(self, pd: PdClient, api_version: int = 0, *, is_raw: bool = False) -> None:
@@ -70,19 +70,21 @@ class StoreClient:
         self._lock = threading.Lock()
 
     def region_key(self, key: bytes) -> bytes:
-        """A user key as regions are bounded by them; the empty key stays empty."""
+        """Encode a user key as a Region boundary. The empty key stays empty."""
         return memcomparable.encode(key) if key and self.is_encoded else key
 
     def user_key(self, region_key: bytes) -> bytes:
-        """The user key of a region's bound; CorruptionError for one that stands for none."""
+        """Decode a Region boundary into a user key. Raise CorruptionError if it is not validly
+        encoded.
+        """
         return memcomparable.decode(region_key) if region_key and self.is_encoded else region_key
 
     def region_of(self, key: bytes) -> Region:
-        """The region of a user key, as it was when PD, or a store, last told of it."""
+        """Return the Region that contains a user key. The result is cached and may be stale."""
         return self.region_at(self.region_key(key))
 
     def region_at(self, region_key: bytes) -> Region:
-        """The region of a key that is encoded as regions have it."""
+        """Return the Region that contains an encoded key."""
         found = self._regions.find(region_key)
         if found is None:
             found = self.pd.region_of(region_key)
@@ -96,9 +98,10 @@ class StoreClient:
         request: _Request,
         seconds: float = DEADLINE_SECONDS,
     ) -> tuple[_Response, Region]:
-        """The answer of the region that `key` is in, which is told too, as it may end the answer.
+        """Send a request to the Region that contains `key`, and return the response and that
+        Region.
 
-        `request.context` is set here. Raises ClusterError where there is no answer in time.
+        This sets `request.context`. Raise ClusterError if there is no response in time.
         """
         return self._call(key, method, lambda region: request, seconds)
 
@@ -108,14 +111,14 @@ class StoreClient:
         request: _Request,
         seconds: float = DEADLINE_SECONDS,
     ) -> tuple[_Response, Region]:
-        """Send a request with a `start_key` and an `end_key` to the first region that it spans.
+        """Send a range request to the Region that contains its `start_key`.
 
-        It is answered by the region of `start_key` for what lies in it: go on at the region's end.
+        The response covers only that Region, so the caller continues at the Region's end key.
         """
         end_key: bytes = request.end_key
 
         def clip(region: Region) -> _Request:
-            # TiKV refuses a range that goes on in the next region.
+            # TiKV rejects a range that extends into the next Region.
             ends = (end_key, self.user_key(region.end_key))
             request.end_key = min((end for end in ends if end), default=b"")
             return request
@@ -145,9 +148,9 @@ class StoreClient:
         request: _Request,
         timeout: float = _TRY_SECONDS,
     ) -> _Response:
-        """Ask a region's leader once, for no longer than `timeout` seconds.
+        """Send a request once to a Region's leader, with a limit of `timeout` seconds.
 
-        Raises RegionRefusedError where another try may help, `region_of` then knowing better.
+        Raise RegionRefusedError if a retry may help. The Region cache has then been updated.
         """
         import grpc
 
@@ -174,7 +177,9 @@ class StoreClient:
         raise refusal_of(error, region, peer.store_id)
 
     def store(self, store_id: int) -> StoreInfo:
-        """A store by its number, as PD last told of it; ClusterError for one that PD has not."""
+        """Return a store by its ID from the cache or from PD. Raise ClusterError if PD has no such
+        store.
+        """
         with self._lock:
             found = self._stores.get(store_id)
         if found is None:
@@ -183,11 +188,13 @@ class StoreClient:
                 self._stores = stores
             found = stores.get(store_id)
         if found is None:
-            raise RegionRefusedError(f"PD knows no store {store_id}", RetryCause.UNREACHABLE)
+            raise RegionRefusedError(
+                f"PD has no store with the ID {store_id}", RetryCause.UNREACHABLE
+            )
         return found
 
     def services_of(self, store_id: int) -> Services:
-        """What a store serves, by its number; raises as `store` does."""
+        """Return the gRPC stubs of a store. Raise as `store` does."""
         from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
         from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -201,13 +208,15 @@ class StoreClient:
         return services
 
     def forget(self, store_id: int) -> None:
-        """Have PD asked again for where a store is, and for the regions that were known."""
+        """Drop the store's cached address and all cached Regions, so that PD is asked again."""
         self._regions.clear()
         with self._lock:
             self._stores.pop(store_id, None)
 
     def learn(self, regions: Iterable[metapb_pb2.Region], before: Region) -> None:
-        """Take in what a region has become; whoever led it `before` is asked first."""
+        """Cache the Regions that replaced `before`, assuming that their leader is on the same
+        store.
+        """
         leader = before.leader
         for message in regions:
             current = read_region(message)
@@ -219,7 +228,7 @@ class StoreClient:
             self._stores.pop(store_id, None)
 
     def _learn(self, error: errorpb_pb2.Error, region: Region, peer: Peer) -> None:
-        """Know better next time, by what a region error tells."""
+        """Update the Region cache with the information in a Region error."""
         self._regions.drop(region)
         if error.HasField("not_leader"):
             leader = region.peer_on(error.not_leader.leader.store_id)
@@ -230,7 +239,7 @@ class StoreClient:
         elif error.HasField("store_not_match"):
             self._forget(region, peer.store_id)
         elif not error.HasField("region_not_found") and not error.HasField("key_not_in_region"):
-            # Busy, full, not ready yet: the region is as it was.
+            # The store is busy, full or not ready, and the Region has not changed.
             self._regions.add(region)
 
 
@@ -239,7 +248,7 @@ def _led_by(region: Region, leader: Peer | None) -> Region:
 
 
 def _first_to_ask(region: Region) -> Peer:
-    """A peer that may know the leader, where PD does not."""
+    """Return a voter to ask for the leader when PD knows none."""
     peers = _voters(region)
     if not peers:
         raise RegionRefusedError(f"region {region.id} has no leader", RetryCause.UNREACHABLE)
@@ -247,7 +256,7 @@ def _first_to_ask(region: Region) -> Peer:
 
 
 def _next_to_ask(region: Region, silent: Peer) -> Peer | None:
-    """A peer that may know the new leader; None once all were asked, as PD may know more then."""
+    """Return the next voter to ask after `silent`, or None if all were asked and PD should be."""
     peers = _voters(region)
     later = peers[peers.index(silent) + 1 :] if silent in peers else []
     return later[0] if later else None
@@ -264,7 +273,7 @@ def _region_error(response: Any) -> errorpb_pb2.Error | None:
 
 
 class RegionCache:
-    """For many threads; what it gives may be old, which only the region's peers can tell."""
+    """A thread-safe cache of Regions by key. Only a Region's peers can detect a stale entry."""
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []
@@ -272,7 +281,7 @@ class RegionCache:
         self._lock = threading.Lock()
 
     def find(self, key: bytes) -> Region | None:
-        """The region that `key` is in, if it is known."""
+        """Return the cached Region that contains `key`, or None."""
         with self._lock:
             index = bisect_right(self._starts, key) - 1
             if index < 0:
@@ -281,7 +290,7 @@ class RegionCache:
             return region if not region.end_key or key < region.end_key else None
 
     def add(self, region: Region) -> None:
-        """Take a region in, in place of all that overlap it and are no newer."""
+        """Cache a Region in place of those it overlaps, unless one of them has a newer epoch."""
         with self._lock:
             if len(self._starts) >= _MOST:
                 self._clear()
@@ -303,7 +312,7 @@ class RegionCache:
             self._regions[region.start_key] = region
 
     def clear(self) -> None:
-        """Forget all."""
+        """Remove all Regions from the cache."""
         with self._lock:
             self._clear()
 
@@ -312,7 +321,7 @@ class RegionCache:
         self._regions.clear()
 
     def drop(self, region: Region) -> None:
-        """Forget a region, if it is still known as it was."""
+        """Remove a Region from the cache, unless its entry has changed in the meantime."""
         with self._lock:
             if self._regions.get(region.start_key) == region:
                 self._remove(region.start_key)

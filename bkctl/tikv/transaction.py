@@ -1,10 +1,10 @@
-"""Writes keys all at once, or none of them, as any client of a cluster does: in two phases.
+"""Write keys atomically with TiKV's two-phase commit.
 
-1. prewrite   each key is locked, with what it is to hold, if nobody wrote to it since `start_ts`
-2. commit     the primary, the first key, decides; the others follow
+1. prewrite   lock each key with its new value, unless another client wrote it after `start_ts`
+2. commit     commit the primary (the first key), which decides the outcome, then the others
 
-Until the primary is committed all can be rolled back. Whoever meets a lock that was left behind
-asks the primary, and finishes what was begun. Source: client-go's txnkv/transaction (2pc.go).
+The transaction can be rolled back until the primary is committed. A client that finds a leftover
+lock checks the primary and resolves the lock. Source: client-go's txnkv/transaction (2pc.go).
 """
 
 from __future__ import annotations
@@ -27,79 +27,82 @@ from bkctl.tikv.tikv import StoreClient
 Change = tuple[bytes, "bytes | None"]
 """A user key, and its value, or None for a delete."""
 
-# TiKV takes 8 MiB in a request, less a little, and values up to 6 MiB.
+# TiKV accepts requests of just under 8 MiB, and values of up to 6 MiB.
 _REQUEST_BYTES = 256 << 10
 _REQUEST_KEYS = 1024
-# How long locks live whose client is gone: a while, and what their number may take.
+# The lock TTL is a fixed time plus an allowance for the number of keys.
 _LOCK_SECONDS = 10.0
 _KEYS_A_SECOND = 2000
 _OTHERS_SECONDS = 25.0
 _AGAIN = "nothing is written; try again"
-_ROLLED_BACK = f"others rolled the transaction back, as it took too long: {_AGAIN}"
+_ROLLED_BACK = f"the transaction took too long, and another client rolled it back: {_AGAIN}"
 
 
 class Transaction:
-    """Of changes whose keys ascend, one at least; as of `start_ts` they were found to be needed.
+    """A transaction of one or more changes in key order, which were computed as of `start_ts`.
 
-    To be used by one thread: `prewrite`, `commit`; and `roll_back` after whatever goes wrong.
+    One thread calls `prewrite` and then `commit`, or `roll_back` after any failure.
     """
 
     def __init__(
         self, stores: StoreClient, start_ts: int, changes: Sequence[Change], jobs: int
     ) -> None:
-        """So many requests are on their way at a time as there are `jobs`."""
+        """Prepare the transaction. At most `jobs` requests are in flight at a time."""
         self._stores, self._start_ts, self._jobs = stores, start_ts, jobs
         self._primary = changes[0][0]
         self._count = len(changes)
         self._chunks = list(_chunks(changes))
-        self._begun: list[Sequence[Change]] = []
-        self._born_ms, self._born = 0, 0.0
+        self._prewritten: list[Sequence[Change]] = []
+        self._initial_age_ms, self._started_at = 0, 0.0
 
     def prewrite(self) -> None:
         """Lock all keys.
 
-        Raises ClusterError where somebody else wrote to one since, or holds it for long.
+        Raise ClusterError if another client wrote one of them after `start_ts`, or holds its lock
+        too long.
         """
-        self._born_ms = physical_ms(self._stores.pd.tso()) - physical_ms(self._start_ts)
-        self._born = time.monotonic()
+        self._initial_age_ms = physical_ms(self._stores.pd.tso()) - physical_ms(self._start_ts)
+        self._started_at = time.monotonic()
         self._prewrite(self._chunks[0])
         self._on_all(self._prewrite, self._chunks[1:])
 
     def commit(self, check: Callable[[int], None] = lambda commit_ts: None) -> int:
-        """Have all keys hold what they were locked for; the timestamp from which on they do.
+        """Commit all keys, and return the commit timestamp.
 
-        `check` may raise what speaks against that. Raises ClusterError where the transaction was
-        rolled back by others, as it took too long, or where no answer tells whether it is
-        committed. Not to be broken off: what is committed then would be left for others to find.
+        `check` is called with that timestamp first, and may raise to prevent the commit. Raise
+        ClusterError if another client rolled the transaction back, or if its outcome is unknown. Do
+        not interrupt this call: other clients would have to resolve the remaining locks.
         """
         commit_ts = self._commit_primary(check)
-        self._begun.clear()
-        # Whoever meets a lock that stays finds out that it is committed.
+        self._prewritten.clear()
+        # A client that finds a remaining lock learns from the primary that it is committed.
         with contextlib.suppress(ClusterError):
             self._on_all(lambda chunk: self._commit(chunk, commit_ts), self._chunks)
         return commit_ts
 
     def roll_back(self) -> None:
-        """Take away all locks, unless the transaction is committed, or may be."""
-        begun, self._begun = self._begun, []
-        # Those that cannot be taken away are nobody's once their time is over.
+        """Remove all locks, unless the transaction is or may be committed."""
+        prewritten, self._prewritten = self._prewritten, []
+        # Other clients resolve the remaining locks when their TTL expires.
         with contextlib.suppress(ClusterError):
-            self._on_all(self._roll_back, begun)
+            self._on_all(self._roll_back, prewritten)
 
     def _prewrite(self, chunk: Sequence[Change]) -> None:
-        self._begun.append(chunk)
+        self._prewritten.append(chunk)
         resolver = LockResolver(self._stores)
         deadline = self._stores.pd.deadline(_OTHERS_SECONDS)
 
         def make(changes: Sequence[Change]) -> kvrpcpb_pb2.PrewriteRequest:
-            seconds = time.monotonic() - self._born + _LOCK_SECONDS + self._count / _KEYS_A_SECOND
+            seconds = (
+                time.monotonic() - self._started_at + _LOCK_SECONDS + self._count / _KEYS_A_SECOND
+            )
             return kvrpcpb_pb2.PrewriteRequest(
                 mutations=map(_mutation, changes),
                 primary_lock=self._primary,
                 start_version=self._start_ts,
-                lock_ttl=self._born_ms + int(seconds * 1000),
+                lock_ttl=self._initial_age_ms + int(seconds * 1000),
                 txn_size=self._count,
-                # Readers may push it ahead of them, and need not wait.
+                # This lets readers push the commit timestamp instead of waiting.
                 min_commit_ts=self._start_ts + 1,
             )
 
@@ -123,7 +126,10 @@ class Transaction:
             request = kvrpcpb_pb2.CommitRequest(
                 start_version=self._start_ts, keys=[self._primary], commit_version=commit_ts
             )
-            begun, self._begun = self._begun, []  # from here on, it may be committed
+            prewritten, self._prewritten = (
+                self._prewritten,
+                [],
+            )  # From here on, the transaction may be committed.
             try:
                 answer, _region = self._stores.call(
                     self._primary, lambda store: store.tikv.KvCommit, request
@@ -134,7 +140,7 @@ class Transaction:
                 ) from None
             if not answer.error.ListFields():
                 return commit_ts
-            self._begun = begun
+            self._prewritten = prewritten
             if answer.error.HasField("commit_ts_expired"):
                 continue
             if "LockNotFound" in answer.error.retryable:
@@ -171,7 +177,7 @@ class Transaction:
     def _on_all(
         self, work: Callable[[Sequence[Change]], None], chunks: Sequence[Sequence[Change]]
     ) -> None:
-        """Do a step for all chunks, several at a time; none is under way when this returns."""
+        """Run `work` on all chunks concurrently, and return when none is still running."""
         if not chunks:
             return
         with self._stores.pd.threads(self._jobs, "transaction") as threads:
@@ -180,7 +186,7 @@ class Transaction:
 
 
 def _chunks(changes: Iterable[Change]) -> Iterator[Sequence[Change]]:
-    """What goes in a request each, as long as it is all of one region."""
+    """Split the changes into chunks that each fit in one request."""
     chunk: list[Change] = []
     size = 0
     for key, value in changes:
@@ -200,12 +206,14 @@ def _mutation(change: Change) -> kvrpcpb_pb2.Mutation:
 
 
 def _check_conflict(error: Refusal) -> None:
-    """Raise ClusterError for what is no lock, which may go."""
+    """Raise ClusterError for any prewrite error except a lock, which may still be resolved."""
     if error.HasField("conflict") and error.conflict.start_ts == error.conflict.conflict_ts:
         raise ClusterError(_ROLLED_BACK)
     if error.HasField("conflict"):
         key, ts = error.conflict.key.hex().upper(), error.conflict.conflict_commit_ts
-        raise ClusterError(f"key {key} was written to by others meanwhile, at {ts}: {_AGAIN}")
+        raise ClusterError(
+            f"write conflict: key {key} was written by another client at {ts}: {_AGAIN}"
+        )
     if not error.HasField("locked"):
         check_answer(error)
-        raise ClusterError("the cluster refuses to write, and does not say why")
+        raise ClusterError("TiKV rejected the prewrite without reporting a reason")

@@ -1,14 +1,14 @@
 #!/bin/sh
-# What cron runs on each store's machine: `bkctl-part.sh` every night, and `bkctl-part.sh seal` on one or more.
+# For cron: run `bkctl-part.sh` every night on each store's host, and `bkctl-part.sh seal` on at least one.
 #
-# Store and storage are in bkctl.toml (BKCTL_CONFIG names it) or in BKCTL_… variables; the region map is the store's.
-# Exit code: that of the command; of seal, 2 where another machine has sealed it already.
+# Set the store and storage in the file that BKCTL_CONFIG names, or in BKCTL_* variables.
+# The exit code is that of bkctl. `seal` exits with 2 if another host has already sealed the backup.
 set -eu
 
 export BKCTL_CONFIG="${BKCTL_CONFIG:-/etc/bkctl/bkctl.toml}"
 export BKCTL_LOG_FORMAT="${BKCTL_LOG_FORMAT:-json}"
 
-# The same on all machines, whenever they start within the hour.
+# These values are equal on all hosts that start within the same hour.
 end="$(date -u +%Y-%m-%dT%H:00:00Z)"
 name="fleet-$(date -u +%Y%m%d)"
 

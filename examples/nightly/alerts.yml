@@ -1,17 +1,17 @@
-# Prometheus' alert rules on the file that `--metrics-file` names; docs/operations.md says
-# what each metric means. Tried by alerts_test.yml: `promtool test rules alerts_test.yml`.
+# Prometheus alerting rules for the metrics that `--metrics-file` writes; docs/metrics.md describes
+# each metric. To test the rules, run `promtool test rules alerts_test.yml`.
 groups:
   - name: bkctl
     rules:
       - alert: BackupTooOld
-        # The one alert that must work whatever happens: also when no run has even begun.
+        # This alert fires even if no backup was started at all.
         expr: time() - bkctl_backup_last_success_data_timestamp_seconds > 36 * 3600
         for: 15m
         labels:
           severity: page
         annotations:
           summary: "The newest backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
-          description: "A restore would lose that much. See the log of bkctl, and bkctl list."
+          description: "A restore would lose all changes since then. Check bkctl's log and run bkctl list."
 
       - alert: BackupMetricsMissing
         expr: absent(bkctl_backup_last_success_timestamp_seconds)
@@ -19,34 +19,34 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "No backup tells of itself"
+          summary: "The bkctl backup metrics are missing"
           description: "The metrics file is gone, or node_exporter's textfile collector does not read it."
 
       - alert: BackupFailed
-        # Exit code 6 is another run at work on the same repository.
+        # Exit code 6 means that another run has locked the repository.
         expr: bkctl_backup_last_run_status == 0 and bkctl_backup_last_run_exit_code != 6
         for: 5m
         labels:
           severity: ticket
         annotations:
           summary: "The last backup on {{ $labels.instance }} was not published"
-          description: "bkctl_backup_error_counter has the kinds of error, report.json each range's."
+          description: "bkctl_backup_error_counter counts the errors by kind, and report.json lists each failed range."
 
       - alert: BackupStoreDamaged
         expr: increase(bkctl_backup_error_counter{error="corruption"}[1d]) > 0
         labels:
           severity: page
         annotations:
-          summary: "A backup on {{ $labels.instance }} met damage in the store"
-          description: "The report names the file. Keep the backups there are until it is understood."
+          summary: "A backup on {{ $labels.instance }} found corrupt data in the store"
+          description: "The report names the corrupt file. Keep the existing backups until you know the cause."
 
       - alert: BackupBlockedByLocks
         expr: increase(bkctl_backup_error_counter{error="key_is_locked"}[3d]) > 0
         labels:
           severity: ticket
         annotations:
-          summary: "Locks keep backups on {{ $labels.instance }} from being published"
-          description: "Take an earlier --end-ts, a longer --wait-locks, or --resolve-locks with --pd."
+          summary: "Transaction locks are blocking backups on {{ $labels.instance }}"
+          description: "Use an earlier --end-ts, a longer --wait-locks, or --resolve-locks with --pd."
 
       - alert: BackupSlow
         expr: bkctl_backup_last_run_duration_seconds > 4 * 3600
@@ -54,7 +54,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The last backup on {{ $labels.instance }} took {{ $value | humanizeDuration }}"
-          description: "bkctl_backup_range_duration_seconds says which phase takes the time."
+          description: "bkctl_backup_range_duration_seconds shows which phase is slow."
 
       - alert: BackupStorageFlaky
         expr: >-
@@ -63,17 +63,17 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "More than one in twenty calls of the storage from {{ $labels.instance }} is tried again"
-          description: "It still works. Look at the storage's status before it no longer does."
+          summary: "More than 5% of the storage requests from {{ $labels.instance }} are retried"
+          description: "Backups still succeed. Check the storage service before they start to fail."
 
       - alert: BackupDamaged
-        # Exit code 5. It stays until a later verification finds all whole.
+        # Exit code 5. The alert fires until a later verification succeeds.
         expr: bkctl_verify_last_run_exit_code == 5
         labels:
           severity: page
         annotations:
-          summary: "A backup that {{ $labels.instance }} verified is damaged"
-          description: "The next full backup mends the chain: take it now. See the log of bkctl verify."
+          summary: "A backup that {{ $labels.instance }} verified is corrupt"
+          description: "Take a full backup now to start a new backup chain. Check the log of bkctl verify."
 
       - alert: BackupNotVerified
         expr: time() - bkctl_verify_last_success_timestamp_seconds > 10 * 86400
@@ -81,8 +81,8 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "No backup of {{ $labels.instance }} was found whole for {{ $value | humanizeDuration }}"
-          description: "See whether the weekly bkctl verify runs, and how it ends."
+          summary: "No backup of {{ $labels.instance }} has passed verification for {{ $value | humanizeDuration }}"
+          description: "Check that the weekly bkctl verify runs and succeeds."
 
       - alert: BackupsNotPruned
         expr: bkctl_prune_last_run_status == 0
@@ -91,4 +91,4 @@ groups:
           severity: ticket
         annotations:
           summary: "Old backups of {{ $labels.instance }} are not removed"
-          description: "The storage fills up. See the log of bkctl prune."
+          description: "The storage will fill up. Check the log of bkctl prune."

@@ -26,7 +26,7 @@ tests:
               instance: kv1
             exp_annotations:
               summary: "The newest backup on kv1 is 1d 13h 0m 0s old"
-              description: "A restore would lose that much. See the log of bkctl, and bkctl list."
+              description: "A restore would lose all changes since then. Check bkctl's log and run bkctl list."
       - alertname: BackupMetricsMissing
         eval_time: 37h
         exp_alerts: []
@@ -54,14 +54,14 @@ tests:
               instance: kv1
             exp_annotations:
               summary: "The last backup on kv1 was not published"
-              description: "bkctl_backup_error_counter has the kinds of error, report.json each range's."
+              description: "bkctl_backup_error_counter counts the errors by kind, and report.json lists each failed range."
       - alertname: BackupMetricsMissing
         eval_time: 2h
         exp_alerts:
           - exp_labels:
               severity: page
             exp_annotations:
-              summary: "No backup tells of itself"
+              summary: "The bkctl backup metrics are missing"
               description: "The metrics file is gone, or node_exporter's textfile collector does not read it."
 
   - name: errors are counted over runs
@@ -89,8 +89,8 @@ tests:
               instance: kv1
               error: corruption
             exp_annotations:
-              summary: "A backup on kv1 met damage in the store"
-              description: "The report names the file. Keep the backups there are until it is understood."
+              summary: "A backup on kv1 found corrupt data in the store"
+              description: "The report names the corrupt file. Keep the existing backups until you know the cause."
       - alertname: BackupBlockedByLocks
         eval_time: 30h
         exp_alerts: []
@@ -102,7 +102,7 @@ tests:
               instance: kv1
             exp_annotations:
               summary: "The last backup on kv1 took 4h 10m 0s"
-              description: "bkctl_backup_range_duration_seconds says which phase takes the time."
+              description: "bkctl_backup_range_duration_seconds shows which phase is slow."
       - alertname: BackupStorageFlaky
         eval_time: 30h
         exp_alerts:
@@ -110,8 +110,8 @@ tests:
               severity: ticket
               instance: kv1
             exp_annotations:
-              summary: "More than one in twenty calls of the storage from kv1 is tried again"
-              description: "It still works. Look at the storage's status before it no longer does."
+              summary: "More than 5% of the storage requests from kv1 are retried"
+              description: "Backups still succeed. Check the storage service before they start to fail."
 
   - name: damage in a backup is told until it is whole again, and weeks without a look at it are, too
     interval: 5m
@@ -134,8 +134,8 @@ tests:
               severity: page
               instance: kv1
             exp_annotations:
-              summary: "A backup that kv1 verified is damaged"
-              description: "The next full backup mends the chain: take it now. See the log of bkctl verify."
+              summary: "A backup that kv1 verified is corrupt"
+              description: "Take a full backup now to start a new backup chain. Check the log of bkctl verify."
       - alertname: BackupDamaged
         eval_time: 24h
         exp_alerts: []
@@ -149,8 +149,8 @@ tests:
               severity: ticket
               instance: kv1
             exp_annotations:
-              summary: "No backup of kv1 was found whole for 10d 2h 0m 0s"
-              description: "See whether the weekly bkctl verify runs, and how it ends."
+              summary: "No backup of kv1 has passed verification for 10d 2h 0m 0s"
+              description: "Check that the weekly bkctl verify runs and succeeds."
       - alertname: BackupsNotPruned
         eval_time: 150h
         exp_alerts: []
@@ -162,4 +162,4 @@ tests:
               instance: kv1
             exp_annotations:
               summary: "Old backups of kv1 are not removed"
-              description: "The storage fills up. See the log of bkctl prune."
+              description: "The storage will fill up. Check the log of bkctl prune."

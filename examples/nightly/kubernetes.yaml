@@ -1,5 +1,5 @@
-# A backup every night of a TiKV store whose data volume the job mounts read-only.
-# The image holds bkctl and bkctl-nightly.sh; names of namespace, claim and bucket are yours to change.
+# A nightly backup of a TiKV store. The job mounts the store's data volume read-only.
+# The image contains bkctl and bkctl-nightly.sh. Change the namespace, volume claim and bucket names.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -42,7 +42,7 @@ spec:
   failedJobsHistoryLimit: 7
   jobTemplate:
     spec:
-      # The repository's lock and the next night take care of what is left.
+      # A failed job is retried once. After that, the next night's job cleans up and takes the backup.
       backoffLimit: 1
       activeDeadlineSeconds: 21600
       template:
@@ -51,9 +51,9 @@ spec:
             app.kubernetes.io/name: bkctl
         spec:
           restartPolicy: Never
-          # Time to end in good order after SIGTERM.
+          # The time that bkctl has to stop cleanly after SIGTERM.
           terminationGracePeriodSeconds: 120
-          # A volume that one node at a time may mount is read where TiKV runs.
+          # A ReadWriteOnce volume can only be mounted on the node where TiKV runs.
           affinity:
             podAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
@@ -118,7 +118,7 @@ spec:
               emptyDir:
                 sizeLimit: 20Gi
             - name: metrics
-              # Where this node's node_exporter looks for *.prom; the user above must be able to write.
+              # The textfile directory of this node's node_exporter. The user above needs write access.
               hostPath:
                 path: /var/lib/prometheus/node-exporter
                 type: Directory

@@ -1,7 +1,7 @@
-"""Packs bkctl, with all that it can do, into one file for hosts without a network: `make rescue`.
+"""Package bkctl and all its extras as one file for hosts without network access (`make rescue`).
 
-The file is a PEX. In it are the wheels of each CPython below, for one kind of machine; which of
-these interpreters a host has is found out there, at the first run.
+The file is a PEX. It contains the wheels for each supported CPython version on one CPU
+architecture, and selects an installed interpreter when it first runs.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from packaging.tags import compatible_tags, cpython_tags
 ROOT = Path(__file__).resolve().parents[2]
 EXTRAS = "s3,azure,dask,cluster,export"
 MINORS = (10, 11, 12, 13, 14)
-"""The versions of Python 3 that the file runs with, unless asked for fewer."""
+"""The minor versions of Python 3 that the file supports by default."""
 GLIBC = 28
-"""It runs where glibc is 2.28 or newer: what the newest wheels are built for."""
+"""The file requires glibc 2.28 or later, because the newest wheels do."""
 
 
 def platform(minor: int, machine: str) -> dict[str, Any]:
-    """What Python 3.`minor` says of itself on a Linux of that kind, as `pex` wants to know it."""
+    """Return the platform description that `pex` needs for Python 3.`minor` on Linux."""
     version = (3, minor)
     linux = [f"manylinux_2_{glibc}_{machine}" for glibc in range(GLIBC, 16, -1)]
     linux += [f"manylinux2014_{machine}"]
@@ -50,13 +50,13 @@ def platform(minor: int, machine: str) -> dict[str, Any]:
 
 
 def command(machine: str, minors: Sequence[int], target: Path) -> list[str]:
-    """The command line of `pex`."""
+    """Return the `pex` command line that builds the file."""
     platforms = [json.dumps(platform(minor, machine)) for minor in minors]
     return [
         *(sys.executable, "-m", "pex", f"{ROOT}[{EXTRAS}]", "--script", "bkctl"),
         *("--pip-version", "26.2.1", "--use-pip-config"),
         *(f"--complete-platform={text}" for text in platforms),
-        # As an environment of its own: worker processes are started with its interpreter.
+        # The PEX installs a virtual environment, whose interpreter starts the worker processes.
         *("--venv", "--sh-boot"),
         *("--output-file", str(target)),
     ]

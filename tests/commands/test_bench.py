@@ -228,7 +228,7 @@ def test_a_store_whose_backup_fails_is_an_error(
     assert outcome.code == 1
     first, last = outcome.stderr.splitlines()
     assert first.startswith(f"bkctl: measuring {path}")
-    assert last.startswith("bkctl: own store cannot be backed up: region ")
+    assert last.startswith("bkctl: own store cannot be backed up: Region ")
     assert "key_is_locked: " in last
 
 
@@ -273,14 +273,17 @@ def test_a_refscan_that_is_none(work: Path) -> None:
     outcome = bkctl("bench", *QUICK, "--work-dir", work, env={"REFSCAN": "/nonexistent"})
     assert (outcome.code, outcome.stderr) == (
         2,
-        "bkctl: REFSCAN=/nonexistent: no program; correct it, or unset it\n",
+        "bkctl: REFSCAN=/nonexistent is not an executable program. "
+        "Correct the variable or unset it\n",
     )
 
 
 def test_no_place_for_temporary_files(tmp_path: Path) -> None:
     outcome = bkctl("bench", *QUICK, "--work-dir", tmp_path / "nonesuch")
     assert outcome.code == 1
-    assert outcome.stderr.endswith("set TMPDIR or --work-dir to a directory with space\n")
+    assert outcome.stderr.endswith(
+        "Set TMPDIR or --work-dir to a writable directory with free space\n"
+    )
 
 
 @pytest.mark.usefixtures("here")

@@ -77,7 +77,7 @@ def test_the_program_refuses_what_is_there(
     assert main([str(tmp_path / "store")]) == 2
     error = capsys.readouterr().err
     assert error.count("\n") == 1
-    assert "is there already" in error
+    assert "already exists" in error
     with pytest.raises(UsageError, match="too few"):
         make_store(tmp_path / "other", 7, 1)
     assert not (tmp_path / "other").exists()
@@ -99,10 +99,6 @@ def test_the_program_prints_the_timestamps_and_counts(tmp_path: Path) -> None:
     assert f"{found.kvs} kvs, {found.bytes} bytes" in lines["incremental"]
     assert "locked" in lines
     assert done.stderr == ""
-
-
-def test_the_demo_is_a_valid_script() -> None:
-    subprocess.run(["sh", "-n", ROOT / "examples" / "demo.sh"], check=True)
 
 
 def test_an_independent_reader_takes_the_store(sample_store: SampleStore) -> None:

@@ -1,8 +1,8 @@
-"""Where an incremental backup goes on: behind the newest complete backup of the same data.
+"""Select the base of an incremental backup: the newest complete backup of the same data.
 
-The same data is the same store of the same cluster, in transactional mode, limited to the same
-keys. Anything else in the repository is no base, and is not quietly passed over when there is
-nothing that is one; but for backups of the cluster's other stores, each of which begins by itself.
+The same data means the same store of the same cluster, the same mode and the same key range. If the
+repository has only backups of other data, that is an error rather than a silent full backup. The
+exception is backups of the cluster's other stores, because each store has its own chain.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
 
 class BackupIdentity(Struct, frozen=True):
-    """What is backed up: a store of a cluster (0 where unknown), limited to raw user keys.
+    """The data that a backup is of: a store of a cluster (0 if unknown), and a range of raw keys.
 
-    `mode` is txn or raw, `cf` the column family of raw pairs. `api_version` and `key_check`, which
-    tells the encryption key from others, must be the same in a chain.
+    `mode` is txn or raw, and `cf` is the column family of RawKV data. `key_check` identifies the
+    encryption key. It and `api_version` must be the same throughout a chain.
     """
 
     store_id: int
@@ -46,18 +46,19 @@ class BackupIdentity(Struct, frozen=True):
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are, without timestamps."""
+        """Whether keys are stored unencoded and without timestamps."""
         return has_plain_keys(self.mode == "raw", self.api_version)
 
 
 class Base(Struct, frozen=True):
-    """Where to begin: after the backup `name`, or at 0 with none; `note` says why, for people.
+    """The base backup `name`, or an empty name for a full backup. `note` explains the choice.
 
-    The base ended at `start_ts`, and needs all of `chain`. It has something of the raw user keys
-    that are `there`, complete `through` some time. Of `whole` of them, timestamps tell what changed
-    since; the others are compared, and `doubt` says why. `sums` tell what it shows of ranges,
-    `contents` what it has of raw pairs that have no timestamps. Where there is no base, earlier
-    backups may tell a time that the cluster has `reached` for sure. `sha256` is its backupmeta's.
+    The base ends at `start_ts` and depends on the backups in `chain`. It covers the raw user keys
+    `there`, with the recovery points `through`. For the subset `whole`, commit timestamps identify
+    all later changes; the other keys are compared with the base, and `doubt` gives the reason.
+    `sums` are the digests of its key ranges, and `contents` those of RawKV data without timestamps.
+    Without a base, `reached` is a timestamp that earlier backups prove the cluster has passed.
+    `sha256` is the hash of the base's backupmeta.
     """
 
     start_ts: int
@@ -76,7 +77,9 @@ class Base(Struct, frozen=True):
 
     @property
     def unchecked(self) -> KeySet:
-        """The keys of which timestamps count without a proof, as there is no chain to read."""
+        """The keys whose timestamps are trusted without a check, because there
+        is no chain to read.
+        """
         return NO_KEYS if self.name else ALL_KEYS
 
 
@@ -87,48 +90,52 @@ def find_base(
     full_every: int | None = None,
     nothing: bytes | None = None,
 ) -> Base:
-    """Find what an incremental backup up to `end_ts` builds on.
+    """Return the base for an incremental backup that ends at `end_ts`.
 
-    Where pairs have no timestamps, `nothing` is the hash of none
-    (`bkctl.backup.incremental.content_digests`).
+    For RawKV data without timestamps, `nothing` is the digest of an empty key range (see
+    `bkctl.backup.incremental.content_digests`).
 
-    There is none where the repository has no backups but those of other stores, with another key or
-    limited to some tables, where none is complete through any time before `end_ts`, or where the
-    chain's full backup is `full_every` seconds old. Raises UsageError where there are others but
-    none of this data, or where the newest does not end before `end_ts`.
+    The result asks for a full backup if the repository has only backups of other stores, with
+    another encryption key or of selected tables; if no backup has a recovery point before `end_ts`;
+    or if the chain's full backup is at least `full_every` seconds old. Raise UsageError if there
+    are only backups of other data, or if the newest backup does not end before `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
-        return Base(0, "", "a full backup, as the store does not say which one it is")
+        return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
     catalog = _read_catalog(storage)
     complete = [
         backup
         for backup in catalog.backups
         if backup.is_whole
         and not _is_of_other_store(backup, subject)
-        and not _is_apart(backup, subject)
+        and not _is_unrelated(backup, subject)
     ]
     if not complete:
-        apart = _apart(catalog, subject)
-        return Base(0, "", f"a full backup, as there is none yet{apart} to build on")
-    same = [backup for backup in complete if _difference(backup, subject) is None]
-    if not same:
-        raise _no_base(storage, complete, subject)
-    fit = [backup for backup in same if not catalog.chains.is_orphan(backup)]
-    if not fit:
-        return Base(0, "", f"a full backup, as {same[-1].name} misses what it builds on itself")
-    for backup in fit:
+        encryption_note = _describe_other_encryption(catalog, subject)
+        return Base(
+            0, "", f"a full backup, because there is no earlier backup{encryption_note} to build on"
+        )
+    same_data = [backup for backup in complete if _find_difference(backup, subject) is None]
+    if not same_data:
+        raise _no_base_error(storage, complete, subject)
+    candidates = [backup for backup in same_data if not catalog.chains.is_orphan(backup)]
+    if not candidates:
+        return Base(
+            0, "", f"a full backup, because the base backup of {same_data[-1].name} is missing"
+        )
+    for backup in candidates:
         _check_is_new(storage, backup, end_ts)
-    return _build_on(storage, catalog, subject, fit, end_ts, full_every, nothing)
+    return _build_on(storage, catalog, subject, candidates, end_ts, full_every, nothing)
 
 
 def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
-    """Raise UsageError if a backup has all there is by `end_ts` already."""
+    """Raise UsageError if `backup` already contains all commits up to `end_ts`."""
     found_end, through = backup.facts.end_ts or 0, backup.facts.through
     if found_end < end_ts or (through is not None and through < end_ts):
         return
     raise UsageError(
-        f"{storage.url}: backup {backup.name} ends at {found_end} ({format_ts(found_end)}) "
-        f"already, not before --end-ts {end_ts} ({format_ts(end_ts)}); nothing is left to do"
+        f"{storage.url}: nothing to back up: backup {backup.name} already ends at {found_end} "
+        f"({format_ts(found_end)}), which is not before --end-ts {end_ts} ({format_ts(end_ts)})"
     )
 
 
@@ -136,54 +143,62 @@ def _build_on(
     storage: Storage,
     catalog: Catalog,
     subject: BackupIdentity,
-    fit: list[BackupSummary],
+    candidates: list[BackupSummary],
     end_ts: int,
     full_every: int | None,
     nothing: bytes | None,
 ) -> Base:
-    """The newest of what fits that is complete through any time, if it is to be built on."""
-    chains, why = catalog.chains, f"{fit[-1].name} ended ahead of its time"
-    if fit[-1].facts.end_ts == end_ts:
-        why = f"{fit[-1].name}, which ends then, too, may lack writes from before"
-    left = [backup for backup in fit if (backup.facts.end_ts or 0) < end_ts]
-    while (found := chains.newest(lambda backup: backup in left)) is not None:
-        left.remove(found)
+    """Return the newest usable candidate as the base, or the reason for a full backup."""
+    chains, reason = (
+        catalog.chains,
+        f"the end timestamp of {candidates[-1].name} was in the future when it was taken",
+    )
+    if candidates[-1].facts.end_ts == end_ts:
+        reason = (
+            f"{candidates[-1].name} has the same end timestamp and may be missing earlier writes"
+        )
+    remaining = [backup for backup in candidates if (backup.facts.end_ts or 0) < end_ts]
+    while (found := chains.newest(lambda backup: backup in remaining)) is not None:
+        remaining.remove(found)
         chain = chains.chain_of(found)
         root = chain[0]
         age = (physical_ms(end_ts) - physical_ms(root.facts.end_ts or 0)) / 1000
         if full_every is not None and age >= full_every:
-            why = f"the last one, {root.name}, is old enough"
+            reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
-        if lacking := find_lacking(storage, chain):
-            name, damaged = next(iter(lacking.items()))
-            why = f"{name} is damaged: {damaged.remark}"
+        if incomplete := find_lacking(storage, chain):
+            name, damaged = next(iter(incomplete.items()))
+            reason = f"{name} is corrupt: {damaged.remark}"
             continue
         loaded = load_chain(storage, chain)
         links, coverage = loaded.links, loaded.coverage
-        if not _usable(coverage, subject, found.facts.end_ts or 0):
-            is_there = coverage.whole & KeySet.of([subject.window])
-            why = f"{found.name} {'may lack writes' if is_there else 'covers none of these keys'}"
+        if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
+            has_keys = coverage.whole & KeySet.of([subject.window])
+            problem = "may be missing writes" if has_keys else "covers none of these keys"
+            reason = f"{found.name} {problem}"
             continue
         contents = () if nothing is None else read_contents(loaded, nothing)
         if nothing is not None and not contents:
-            why = f"{found.name} has no hashes of its pairs to compare with"
+            reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
-        return _base_of(chain, links[-1], coverage, contents)
-    return _with_reached(storage, Base(0, "", f"a full backup, as {why}"), fit)
+        return _create_base(chain, links[-1], coverage, contents)
+    return _with_reached(storage, Base(0, "", f"a full backup, because {reason}"), candidates)
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
-    """The base, with what earlier backups of the same data tell of how late the cluster is."""
+    """Return `base` with the latest timestamp that earlier backups prove the cluster has passed."""
     same = [
         backup
         for backup in _read_catalog(storage).backups
-        if backup.is_whole and not backup.facts.tables and _difference(backup, subject) is None
+        if backup.is_whole and not backup.facts.tables and _find_difference(backup, subject) is None
     ]
     return _with_reached(storage, base, same) if same else base
 
 
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
-    """Garbage collection may have taken the newest commits, which prove how late it is."""
+    """Copy that timestamp into `base`. GC may have removed the commits that
+    prove it in the store.
+    """
     latest = max(same, key=_reached)
     lineages = load_chain(storage, [latest]).links[0].lineages
     return structs.replace(base, lineages=lineages, reached=_reached(latest))
@@ -193,7 +208,7 @@ def _reached(backup: BackupSummary) -> int:
     return min(backup.facts.through or 0, backup.facts.end_ts or 0)
 
 
-def _base_of(
+def _create_base(
     chain: Sequence[BackupSummary],
     link: ChainLink,
     coverage: ChainCoverage,
@@ -216,51 +231,52 @@ def _base_of(
     )
 
 
-def _usable(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
-    """The keys of a chain that a backup can go on from."""
+def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
+    """Return the keys of a chain that a new incremental backup can build on."""
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
-        return coverage.whole & window  # they are compared, where timestamps do not tell
+        # Keys are compared with the base if timestamps are not enough.
+        return coverage.whole & window
     return coverage.whole & coverage.through.since(end_ts) & window
 
 
 def find_base_of_window(
     storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool
 ) -> Base:
-    """What a backup builds on that is to begin at `start_ts`: the complete one that ends there.
+    """Return the base for an explicit `start_ts`: the complete backup that ends at that timestamp.
 
-    A time ago (`by_clock`) is hardly ever another one's end: then it begins at the newest end
-    before. Without such a backup the base has no name.
+    A relative time (`by_clock`) rarely equals the end of a backup, so the newest backup that ends
+    before it is used. If there is no such backup, the result has no name.
     """
     catalog = _read_catalog(storage)
-    fit = [
+    candidates = [
         backup
         for backup in catalog.backups
         if backup.is_whole
         and not backup.facts.tables
-        and backup.facts.key_check in ("", subject.key_check)  # else it cannot be read
-        and _difference(backup, subject) is None
+        and backup.facts.key_check in ("", subject.key_check)  # It cannot be read with another key.
+        and _find_difference(backup, subject) is None
         and not catalog.chains.is_orphan(backup)
     ]
 
     def is_wanted(backup: BackupSummary) -> bool:
         found = backup.facts.end_ts or 0
-        return backup in fit and (found <= start_ts if by_clock else found == start_ts)
+        return backup in candidates and (found <= start_ts if by_clock else found == start_ts)
 
     if (found := catalog.chains.newest(is_wanted)) is not None:
         chain = catalog.chains.chain_of(found)
         loaded = load_chain(storage, chain)
-        if _usable(loaded.coverage, subject, found.facts.end_ts or 0):
-            return _base_of(chain, loaded.links[-1], loaded.coverage)
+        if _usable_keys(loaded.coverage, subject, found.facts.end_ts or 0):
+            return _create_base(chain, loaded.links[-1], loaded.coverage)
     return Base(start_ts, "", "")
 
 
 def find_unfinished(
     storage: Storage, subject: BackupIdentity, start_ts: int, name: str | None = None
 ) -> BackupSummary | None:
-    """The backup of this data from `start_ts` on that was begun last and not finished.
+    """Return the most recently started incomplete backup of this data that starts at `start_ts`.
 
-    With a `name`, the unfinished one of that name, whatever it is of.
+    With `name`, return the incomplete backup of that name, whatever data it is of.
     """
     unfinished = [
         (backup, backup.claim)
@@ -279,50 +295,50 @@ def find_unfinished(
         and (claim.store_id, claim.cluster_id, claim.window)
         == (subject.store_id, subject.cluster_id, subject.window)
     ]
-    return max(same, key=_begun, default=None)
+    return max(same, key=_start_order, default=None)
 
 
 def _read_catalog(storage: Storage) -> Catalog:
     try:
         return read_catalog(storage)
     except NotFoundError:
-        return Catalog.of(storage.url, ())  # the first backup will make the place
+        return Catalog.of(storage.url, ())  # The first backup creates the repository.
 
 
-def _begun(backup: BackupSummary) -> tuple[str, str]:
+def _start_order(backup: BackupSummary) -> tuple[str, str]:
     return backup.claim.started_at if backup.claim else "", backup.name
 
 
 def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
-    """Raise UsageError where garbage collection may have taken versions that the backup needs."""
+    """Raise UsageError if GC may have removed versions that the backup needs."""
     shown = f"the GC safe point {safe_point} ({format_ts(safe_point)})"
     if start_ts and safe_point > start_ts:
         raise UsageError(
-            f"{shown} lies after the start {start_ts} ({format_ts(start_ts)}): deletes and "
-            "versions since then may be gone, and there is no backup to compare with; take a full "
-            "one (--start-ts 0)"
+            f"{shown} is later than the start timestamp {start_ts} ({format_ts(start_ts)}), so GC "
+            "may have removed deletes since then, and there is no base backup to compare with. "
+            "Take a full backup (--start-ts 0)"
         )
     if safe_point > end_ts:
         raise UsageError(
-            f"{shown} lies after --end-ts {end_ts} ({format_ts(end_ts)}): versions as of then may "
-            "be gone; give a later --end-ts"
+            f"{shown} is later than --end-ts {end_ts} ({format_ts(end_ts)}), so GC may have "
+            "removed versions that the backup needs. Specify a later --end-ts"
         )
 
 
-def _is_apart(backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Whether a backup is of another kind than any in this chain, and says nothing about it."""
+def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
+    """Return whether `backup` is unrelated to this chain, by its table filter or encryption key."""
     facts = backup.facts
     return bool(facts.tables) or facts.key_check != subject.key_check
 
 
-def _apart(catalog: Catalog, subject: BackupIdentity) -> str:
-    """What is different about the backups that there are, for people."""
+def _describe_other_encryption(catalog: Catalog, subject: BackupIdentity) -> str:
+    """Return a phrase for the message if the existing backups use another encryption key."""
     keys = {backup.facts.key_check for backup in catalog.backups if backup.is_whole}
     return " with this encryption" if keys - {subject.key_check} else ""
 
 
 def _is_of_other_store(backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Whether it is surely of another single store of the same cluster."""
+    """Return whether `backup` is known to be of another single store of the same cluster."""
     facts = backup.facts
     return (
         facts.cluster_id == subject.cluster_id != 0
@@ -331,8 +347,8 @@ def _is_of_other_store(backup: BackupSummary, subject: BackupIdentity) -> bool:
     )
 
 
-def _difference(backup: BackupSummary, subject: BackupIdentity) -> str | None:
-    """What makes a backup no base for this data; None if nothing does."""
+def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | None:
+    """Return the reason why `backup` cannot be a base for this data, or None if it can."""
     facts = backup.facts
     if facts.mode != subject.mode:
         return "holds raw data" if facts.mode == "raw" else "holds transactional data"
@@ -349,24 +365,26 @@ def _difference(backup: BackupSummary, subject: BackupIdentity) -> str | None:
             f"{API_NAMES[subject.api_version]}"
         )
     if facts.window is None:
-        return "does not say which keys it was limited to"
+        return "does not record its key range"
     if facts.window != subject.window:
-        return f"is limited to {_shown(facts.window)}, and this one to {_shown(subject.window)}"
+        theirs, ours = _format_range(facts.window), _format_range(subject.window)
+        return f"is limited to {theirs}, and this one to {ours}"
     return None
 
 
-def _no_base(
+def _no_base_error(
     storage: Storage, complete: list[BackupSummary], subject: BackupIdentity
 ) -> UsageError:
     newest = max(complete, key=lambda backup: (backup.facts.end_ts or 0, backup.name))
-    what = _difference(newest, subject)
+    difference = _find_difference(newest, subject)
     return UsageError(
-        f"{storage.url}: holds no backup that this one could build on: {newest.name} {what}; "
-        "begin a chain with a full backup (--start-ts 0), or give another --storage"
+        f"{storage.url}: no backup can be the base of this incremental backup: {newest.name} "
+        f"{difference}. Start a new chain with a full backup (--start-ts 0), or specify another "
+        "--storage"
     )
 
 
-def _shown(window: KeyRange) -> str:
+def _format_range(window: KeyRange) -> str:
     if not window.start_key and not window.end_key:
-        return "no keys in particular"
+        return "the entire key range"
     return f"[{window.start_key.hex().upper()}, {window.end_key.hex().upper()})"

@@ -1,12 +1,12 @@
-"""What a chain holds of raw pairs without timestamps, stretch by stretch: hashes tell what changed.
+"""Detect changes in RawKV data without timestamps by comparing digests of key ranges.
 
     chain      |--file a--|--file b--|  no file  |--file c--|
-    contents   |  hash a  |  hash b  |  of none  |  hash c  |
-    store now  |   same   |  others  |   none    |   none   |
+    digests    |  hash a  |  hash b  |   empty   |  hash c  |
+    store now  |   same   | changed  |   empty   |  empty   |
     backup     |          |-new file-|           |          |   covers b and c in full
 
-What a backup covers in full takes the place of all that older ones have of it, so deletes need no
-records: see `bkctl.repository.catalog.chain_coverage`.
+A range that a backup covers in full replaces all older data of that range, so deletes need no
+records. See `bkctl.repository.catalog.chain_coverage`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ if TYPE_CHECKING:
 
 
 def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
-    """What a chain, oldest first, holds at its end, in key order; `nothing` is the hash of none.
+    """Return the digests of a chain's key ranges at its end, in key order.
 
-    Keys of files that have no hash, or of which only a part counts, are left out.
+    `nothing` is the digest of an empty range. Files without a digest, and files that a later backup
+    partly replaced, are left out.
     """
     coverage = chain.coverage
     found: list[Content] = []
@@ -49,11 +50,11 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
 def cut_by_contents(
     ranges: Iterable[BackupRange], contents: Sequence[Content]
 ) -> Iterator[BackupRange]:
-    """The same keys in ranges that each are, where possible, one of `contents`, and know its hash.
+    """Split and join `ranges` to match the key ranges of `contents`, and attach their digests.
 
-    `ranges` are in key order, of plain keys and one view; `contents` in key order.
+    `ranges` are unencoded keys of one store snapshot. Both arguments must be in key order.
     """
-    for run in _runs(ranges):
+    for run in _group_adjacent(ranges):
         at: bytes | None = run[0].start_key
         end = run[-1].end_key
         for content in contents[bisect_left(contents, run[0].start_key, key=_start_of) :]:
@@ -61,18 +62,18 @@ def cut_by_contents(
             if end and (not keys.end_key or keys.end_key > end):
                 break
             if at is not None and at < keys.start_key:
-                yield from _within(run, at, keys.start_key)
-            members = tuple(_within(run, keys.start_key, keys.end_key))
-            yield from _together(members, content)
+                yield from _clip_ranges(run, at, keys.start_key)
+            members = tuple(_clip_ranges(run, keys.start_key, keys.end_key))
+            yield from _join_under_digest(members, content)
             at = keys.end_key or None
         if at is not None and not (end and at == end):
-            yield from _within(run, at, end)
+            yield from _clip_ranges(run, at, end)
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Cut ranges that are compared as the sums are cut of the keys that a base shows.
+    """Split the ranges that need a comparison at the boundaries of the base's digests.
 
-    `ranges` are of one view. Others stay as they are, and all are in key order as before.
+    `ranges` are of one store snapshot. Other ranges are unchanged, and the result is in key order.
     """
     ranges = list(ranges)
     encoded = [
@@ -87,7 +88,7 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[
 def since_base(
     covered: Iterable[CoveredKeys], unchanged: Iterable[KeyRange], start_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """What a backup covers, of which it has `unchanged` keys only since its base."""
+    """Return `covered` with the `unchanged` keys marked as incremental since `start_ts`."""
     since = KeySet.of(unchanged)
     if not since:
         return tuple(covered)
@@ -107,8 +108,8 @@ def _start_of(content: Content) -> bytes:
     return content.keys.start_key
 
 
-def _runs(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]]:
-    """Ranges that follow each other without a gap."""
+def _group_adjacent(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]]:
+    """Yield groups of adjacent ranges."""
     run: list[BackupRange] = []
     for brange in ranges:
         if run and run[-1].end_key != brange.start_key:
@@ -119,8 +120,10 @@ def _runs(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]]:
         yield run
 
 
-def _within(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[BackupRange]:
-    """The parts of a run's ranges in [start, end), an empty end being infinity."""
+def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[BackupRange]:
+    """Yield the parts of adjacent ranges that are in `[start, end)`. An empty
+    end means infinity.
+    """
     first = bisect_left(run, start, key=lambda brange: brange.start_key)
     if first == len(run) or run[first].start_key != start:
         first -= 1
@@ -135,8 +138,11 @@ def _within(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[Ba
         )
 
 
-def _together(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
-    """What a content is of as one range; as it was where different states of it are read."""
+def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
+    """Join the adjacent ranges that `content` covers into one range that carries its digest.
+
+    If they are read from different replica states (`as_of`), return them unchanged.
+    """
     first = members[0]
     if len(members) == 1:
         return (replace(first, content=content.digest),)

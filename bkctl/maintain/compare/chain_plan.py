@@ -1,7 +1,7 @@
-"""Plans how a chain is compared: which keys, and which files of which backups count for them.
+"""Plan the comparison of a chain with a store: the key ranges, and the files to read for each.
 
-base      |--file--|--file--|--file--|      the largest backup's files cut the keys
-newest        |-file-|   (in full: |--|)    as does what a later backup took in full
+base      |--file--|--file--|--file--|      the largest backup's files split the keys,
+newest        |-file-|   (in full: |--|)    as do ranges that a later backup copied in full
 segments  |--------|--------|------|-|
 """
 
@@ -29,15 +29,15 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
-# TiDB collects nothing that is younger than this, whatever it is told.
+# TiDB's minimum for tidb_gc_life_time.
 _LEAST_GC_LIFE_MS = 10 * 60 * 1000
 
 
 class Chain(Struct, frozen=True):
-    """The backups of a chain, oldest first, and what they cover together.
+    """The backups of a chain, oldest first, and their combined coverage.
 
-    `is_collected` is whether garbage collection has come past its end in the store that it is
-    compared with; None where nobody says.
+    `is_collected` is whether the store's GC safe point is later than the end of the chain, or None
+    if that is unknown.
     """
 
     backups: tuple[LoadedBackup, ...]
@@ -46,7 +46,7 @@ class Chain(Struct, frozen=True):
 
     @property
     def decided_locks(self) -> Iterator[DecidedLock]:
-        """Locks whose end any of the backups knew, the oldest's first."""
+        """The transaction locks that the backups resolved, oldest backup first."""
         for backup in self.backups:
             yield from backup.report.decided_locks if backup.report is not None else ()
 
@@ -57,10 +57,9 @@ def read_chain(
     cipher: Cipher | None,
     safe_point: Callable[[], int | None],
 ) -> Chain:
-    """Read what the backups of a chain say of themselves; `safe_point` as for Against.
+    """Load a chain for a comparison. `safe_point` returns the GC safe point if it is known.
 
-    Raises CorruptionError where one cannot be read, UsageError where `cipher` is not its key,
-    StorageError.
+    Raise CorruptionError, UsageError if `cipher` is not the chain's key, or StorageError.
     """
     loaded = load_chain(storage, list(chain))
     for backup in loaded.backups:
@@ -70,9 +69,9 @@ def read_chain(
 
 
 def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | None:
-    """Whether garbage collection has come past a backup's end; None where nothing tells.
+    """Return whether the GC safe point is later than `end_ts`, or None if that is unknown.
 
-    `ask` gives the safe point, if it is known; it is called only where that matters.
+    `ask` returns the safe point. It is called only if `end_ts` is old enough for GC.
     """
     if physical_ms(end_ts) > time.time() * 1000 - _LEAST_GC_LIFE_MS:
         return False
@@ -81,7 +80,7 @@ def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | Non
 
 
 class ChainPlan:
-    """The segments of a chain's files of some column families that are read together."""
+    """Splits a chain's files of the given column families into key ranges to compare."""
 
     def __init__(self, chain: Chain, families: Sequence[str]) -> None:
         self._chain = chain
@@ -94,9 +93,9 @@ class ChainPlan:
         self._borders = sorted(borders - {b""})
 
     def segments(self, planned: Iterable[KeyRange]) -> Iterator[ComparedRange]:
-        """Those of the keys that are planned, or that files are of, as far as the chain is whole.
+        """Yield, in key order, the ranges to compare: the planned keys and those that have files.
 
-        In key order.
+        Keys for which the chain is incomplete are left out.
         """
         of_files = (keys for of_backup in self._sorted_files for keys in of_backup.ranges())
         wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.whole
@@ -142,11 +141,11 @@ class _SortedFiles:
         self.size = sum(each.size for family in self._families for each in family)
 
     def ranges(self) -> Iterator[KeyRange]:
-        """What the files reach over."""
+        """Return the key range of each file."""
         return (file.keys for family in self._families for file in family)
 
     def files_of(self, keys: KeyRange) -> tuple[BackupFile, ...]:
-        """Those that reach over some of a range; of one family they do not overlap."""
+        """Return the files that overlap `keys`. The files of one column family are disjoint."""
         found: list[BackupFile] = []
         for family in self._families:
             first = max(0, bisect_right(family, keys.start_key, key=_start_of) - 1)
@@ -164,7 +163,9 @@ def _start_of(file: BackupFile) -> bytes:
 
 
 def _doubts(chain: Chain) -> Iterator[Doubt]:
-    """What the reports say of regions that were not known to be complete."""
+    """Yield the keys of Regions that were backed up without a quorum or with
+    uncommitted entries.
+    """
     regions: dict[int, list[KeyRange]] = {}
     for backup in chain.backups:
         for file in backup.meta.files:

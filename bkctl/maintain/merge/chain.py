@@ -1,7 +1,7 @@
-"""What a merge starts from: a chain whose descriptions are whole, and what it covers.
+"""Load the backup chain to merge, and check that the result can be a complete full backup.
 
-Nothing is merged that would come out as less than a full backup: every backup of the chain must
-be one of bkctl's, be described soundly, and have covered the keys that the others have files of.
+bkctl must have taken every backup of the chain, their metadata must be valid, and the chain must
+have no gaps.
 """
 
 from __future__ import annotations
@@ -46,12 +46,13 @@ _OWN_WRITER = "bkctl "
 
 
 class MergeChain(Struct, frozen=True):
-    """The backups to merge, oldest first, their files and the ranges to make of them.
+    """The backups to merge, oldest first, their files, and the key ranges of the merged backup.
 
-    With `findings` there are no ranges. `whole` are the keys that the chain is whole for, `through`
-    some time; `lineages` are the last one's; `holes` say of which others it has something. `gaps`
-    and `skipped` are what the backups left out and no later one has. With `has_schemas`, all of
-    TiDB's are in it.
+    If there are `findings`, there are no ranges. `whole` are the keys for which the chain is
+    complete, and `through` their recovery points. `holes` describe the keys for which it is
+    incomplete. `lineages` are those of the last backup. `gaps` and `skipped` were left out by one
+    backup and not covered by a later one. `has_schemas` means that the chain contains all of TiDB's
+    meta keys.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -71,33 +72,33 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def is_raw(self) -> bool:
-        """Whether it is of raw pairs; they are those of the column family `family`."""
+        """Whether the chain contains RawKV data, which is then of the column family `family`."""
         return bool(self.family)
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are."""
+        """Whether keys are stored unencoded and without timestamps."""
         return has_plain_keys(self.is_raw, self.api_version)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The backups' names."""
+        """The names of the backups, oldest first."""
         return tuple(backup.name for backup in self.backups)
 
     @property
     def last(self) -> BackupSummary:
-        """The newest backup, as of whose end the merged one will be."""
+        """The newest backup, whose end timestamp the merged backup gets."""
         return self.backups[-1]
 
     @property
     def window(self) -> KeySet:
-        """The keys that the chain was asked for."""
+        """The key range that the backups were limited to."""
         window = self.last.facts.window
         return ALL_KEYS if window is None else KeySet.of([window])
 
     @property
     def size(self) -> int:
-        """The stored bytes of all files."""
+        """The total stored size of all files, in bytes."""
         return sum(file.planned.file.size for file in self.files)
 
 
@@ -109,18 +110,18 @@ def read_chain(
     store_id: int | None = None,
     allow_gaps: bool = False,
 ) -> MergeChain:
-    """Read the chain that ends with the backup `name` (`latest`, the default: the newest).
+    """Load and plan the chain that ends with the backup `name`; the default is `latest`.
 
-    With `store_id`, the newest is that store's. `cipher` is for encrypted files. `allow_gaps` takes
-    what a chain is whole for, though it has more. A single full backup is a chain of one. Damage is
-    in the findings. Raises UsageError for what cannot be merged, StorageError where the repository
-    fails.
+    `store_id` limits `latest` to one store. `cipher` decrypts encrypted files. `allow_gaps` merges
+    the complete key ranges of a chain that has gaps. A single full backup is a chain of one.
+    Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
+    StorageError if the storage fails.
     """
     backups = read_catalog(storage).resolve(name, store_id=store_id)
     if backups[0].facts.is_partial:
         raise UsageError(
-            f"{storage.url}: backup {backups[0].name} is partial, as its store was damaged, and "
-            "would pass for a whole one once merged"
+            f"{storage.url}: cannot merge: backup {backups[0].name} is partial because its store "
+            "was corrupt, and the merged backup would appear complete"
         )
     loaded, findings = load_checked_chain(storage, backups)
     links = loaded.backups
@@ -132,8 +133,8 @@ def read_chain(
     holes = tuple(map(str, coverage.holes))
     if holes and not allow_gaps:
         raise UsageError(
-            f"{storage.url}: {holes[0]}: merged they would not be a full backup; take a full "
-            "backup instead, or merge with --allow-gaps, without those keys"
+            f"{storage.url}: cannot merge the chain into a complete full backup: {holes[0]}. Take "
+            "a full backup instead, or add --allow-gaps to merge without those keys"
         )
     last = links[-1].meta
     plain = has_plain_keys(last.is_raw_kv, last.api_version)
@@ -160,7 +161,7 @@ def read_chain(
 
 
 def _skipped(reports: Sequence[Report], whole: KeySet) -> tuple[Skipped, ...]:
-    """The regions that a backup left out, and no later one has in full."""
+    """Return the Regions that one backup skipped and no later backup covers."""
     had_later = {
         each.region_id for report in reports for each in report.uncovered if whole.has(each.keys)
     }
@@ -174,21 +175,24 @@ def _skipped(reports: Sequence[Report], whole: KeySet) -> tuple[Skipped, ...]:
 
 
 def _family_of(storage: Storage, links: Sequence[LoadedBackup]) -> str:
-    """The column family of raw pairs, empty for transactional data; UsageError for several."""
+    """Return the column family of a RawKV chain, or an empty string for transactional data.
+
+    Raise UsageError if the chain has several.
+    """
     if not links[-1].meta.is_raw_kv:
         return ""
     families = {each.cf for link in links for each in link.meta.raw_ranges}
     families |= {family_of_file(file) for link in links for file in link.meta.files}
     if len(families) > 1:
         raise UsageError(
-            f"{storage.url}: the chain has raw pairs of several column families "
-            f"({', '.join(sorted(families))}), which cannot be merged"
+            f"{storage.url}: cannot merge a chain that has RawKV data of several column families "
+            f"({', '.join(sorted(families))})"
         )
     return next(iter(families), DEFAULT)
 
 
 def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
-    """Whether TiDB's schemas are in the chain, all of them; nothing else is read of its files."""
+    """Return whether the chain contains all of TiDB's meta keys. No other keys are read."""
     covered = tuple(CoveredKeys(keys, 0) for keys in coverage.whole.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False
@@ -196,7 +200,8 @@ def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool
         (BackupSnapshot(link.backup_dir, link.meta.files), usable)
         for link, usable in zip(links, coverage.usable, strict=True)
     ]
-    with contextlib.suppress(CorruptionError):  # which ends the merge, once its files are read
+    # The merge reports the corruption when it reads the files.
+    with contextlib.suppress(CorruptionError):
         return bool(SchemaReader(partial(pairs_of_chain, layers)).databases)
     return False
 
@@ -204,8 +209,8 @@ def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool
 def _check_usable(backup_dir: BackupDir, meta: BackupMeta, cipher: Cipher | None) -> None:
     if not meta.is_raw_kv and not meta.br_version.startswith(_OWN_WRITER):
         raise UsageError(
-            f"{backup_dir.where} was not made by bkctl; merged, it would lose the table schemas "
-            "that br keeps beside the data; restore the chain instead"
+            f"{backup_dir.where} was not made by bkctl, and a merge would lose the table schemas "
+            "in br's metadata. Restore the chain instead"
         )
     check_key(backup_dir.where, backup_dir.open_file, meta.files, cipher)
 
@@ -224,5 +229,7 @@ def _layered(
 def _check_families(files: Sequence[LayeredFile], known: Sequence[str]) -> Iterator[Finding]:
     for file in files:
         if file.planned.family not in known:
-            what = f"column family {file.planned.family!a} is none of a transactional backup"
-            yield Finding(file.planned.shown_name, None, what)
+            problem = (
+                f"column family {file.planned.family!a} is not valid in a transactional backup"
+            )
+            yield Finding(file.planned.shown_name, None, problem)

@@ -1,12 +1,12 @@
-"""Which keys a chain is whole for: what each of its backups covered, put together.
+"""Determine the keys for which a backup chain is complete, from the keys each backup covers.
 
-    full      covers A B     whole for A B
-    incr 1    covers A       whole for A; of B, changes are missing: what is there of it is stale
-    incr 2    covers A B*    whole for A B; B was taken in full again, and replaces what was before
+    full      covers A B     complete for A B
+    incr 1    covers A       complete for A; changes of B are missing, so its data is stale
+    incr 2    covers A B*    complete for A B; B* is a full copy that replaces the older data
 
-A key that is taken from a timestamp on is whole only if the backup before ends there and is whole
-for it. A backup of tables that br took covers these tables, and no other keys. Other backups that
-do not say what they covered count as covering what they were asked for.
+Keys that a backup covers incrementally are complete only if the previous backup ends at its start
+timestamp and is complete for them. A backup of tables that br took covers these tables, and no
+other keys. Other backups that do not record their coverage are assumed to cover the requested keys.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from bkctl.store.datadir.store_ident import API_V2
 _OWN_WRITER = "bkctl "
 _KEYSPACE_SIZE = 4
 _BACKFILLED = "a DDL job was writing them while its base backup was taken"
-_NO_REPORT = "its report.json is missing, which says what else it covered"
+_NO_REPORT = "its report.json, which records the covered keys, is missing"
 
 
 class ChainLink(Struct, frozen=True):
-    """One backup of a chain: what it covered, through when, and what it was asked for.
+    """The coverage of one backup: the keys that it covers, and the requested `window` of keys.
 
-    `lineages` are those of the stores that it was taken of, `contents` tell what its chain shows.
+    `lineages` record the state of its stores, and `contents` the digests of its chain's data.
     `is_of_tables` marks a backup of br, whose `window` is the keys of its tables. `possibly_new`
     pairs the keys of a table with those of its partitions that may be newer than the base backup.
     """
@@ -60,20 +60,20 @@ class ChainLink(Struct, frozen=True):
 
     @property
     def keys(self) -> KeySet:
-        """All keys that it covered."""
+        """All keys that the backup covers."""
         return KeySet.of(each.keys for each in self.covered)
 
     @property
     def in_full(self) -> KeySet:
-        """The keys that it covered in full."""
+        """The keys that the backup covers without depending on a base."""
         return KeySet.of(each.keys for each in self.covered if not each.start_ts)
 
 
 class Hole(Struct, frozen=True):
-    """Keys of which a chain has something, and is not whole: `lacking` left them out.
+    """A gap: keys for which a chain is incomplete because the backup `lacking` left them out.
 
-    `other` is a backup that has files of them: an older one, out of date by now, or a later one,
-    which has changes and not what they change. `what` names the keys, and why they were left out.
+    The backup `other` has files for these keys. It is either older and therefore stale, or newer
+    and has changes without their base. `what` describes the keys and the reason.
     """
 
     keys: KeySet
@@ -82,16 +82,18 @@ class Hole(Struct, frozen=True):
     what: str
 
     def __str__(self) -> str:
-        return f"backup {self.lacking} left out {self.what}, of which {self.other} has files"
+        return (
+            f"backup {self.lacking} left out {self.what}, for which {self.other} has "
+            "incomplete data"
+        )
 
 
 class ChainCoverage(Struct, frozen=True):
-    """What a chain is whole for at its end.
+    """The keys for which a chain is complete (`whole`) at its end timestamp.
 
-    `usable` is, for each backup, for which keys its files count; `holes` what the chain has
-    something of and is not whole for; `uncovered` what it was asked for and never had. `through`
-    tells through when it has all that the cluster acknowledged. `scope` is the keys of the tables
-    if br took the last backup, and otherwise all keys.
+    `usable` has, for each backup, the keys for which its files are used. `holes` are the gaps, and
+    `uncovered` the requested keys that no backup covers. `through` has the recovery points. `scope`
+    is the keys of the tables if br took the last backup, and otherwise all keys.
     """
 
     whole: KeySet
@@ -116,28 +118,28 @@ def link_of(
             tables = TableScope()
         if tables is not None:
             return _link_of_tables(name, meta, tables)
-    asked = ALL_KEYS if window is None else KeySet.of([window])
+    requested = ALL_KEYS if window is None else KeySet.of([window])
     start_ts = meta.start_version
     if report is not None and report.covered is not None:
         covered = report.covered
     elif report is None and _is_own(meta):
-        # Its report is lost. What the files reach over is sure; an incremental one has none of keys
-        # that did not change, and none of those that it left out.
+        # Without the report, only the key ranges of the files are certain: an incremental backup
+        # has no files either for unchanged keys or for keys that it left out.
         covered = tuple(CoveredKeys(file.keys, file.start_version) for file in meta.files)
     else:
         left_out = KeySet.of(report.gaps) if report is not None else NO_KEYS
-        covered = tuple(CoveredKeys(keys, start_ts) for keys in (asked - left_out).ranges)
+        covered = tuple(CoveredKeys(keys, start_ts) for keys in (requested - left_out).ranges)
     uncovered = (*report.lost, *report.uncovered) if report is not None else ()
     if report is None and start_ts:
-        uncovered = tuple(UncoveredKeys(keys, 0, _NO_REPORT) for keys in asked.ranges)
+        uncovered = tuple(UncoveredKeys(keys, 0, _NO_REPORT) for keys in requested.ranges)
     if any(each.through is None for each in covered):
-        told = told_through(report, meta.end_version, is_own=_is_own(meta))
+        recovery_point = told_through(report, meta.end_version, is_own=_is_own(meta))
         if report is not None and any(each.above for each in report.replicas):
-            told = 0  # of which keys that is was not written down
-        covered = tuple(replace(each, through=told) for each in covered)
+            recovery_point = 0  # The report does not record which keys are affected.
+        covered = tuple(replace(each, through=recovery_point) for each in covered)
     if report is None:
-        return ChainLink(name, covered, asked, uncovered)
-    return ChainLink(name, covered, asked, uncovered, report.lineages, report.contents)
+        return ChainLink(name, covered, requested, uncovered)
+    return ChainLink(name, covered, requested, uncovered, report.lineages, report.contents)
 
 
 def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
@@ -181,9 +183,9 @@ def _is_own(meta: BackupMeta) -> bool:
 
 
 class ChainSoFar(Struct, frozen=True):
-    """What a chain comes to up to its `last` backup: it has something of the keys that are `known`.
+    """The coverage of a chain up to its `last` backup. It has some data for the keys in `known`.
 
-    `all_holes` are those it ever had, be they filled by now.
+    `all_holes` are all gaps that it ever had, including those that a later backup filled.
     """
 
     last: ChainLink | None = None
@@ -193,21 +195,21 @@ class ChainSoFar(Struct, frozen=True):
     through: Through = NOT_COMPLETE
 
     def then(self, link: ChainLink) -> ChainSoFar:
-        """What it comes to with one more backup."""
+        """Return the coverage after adding the next backup."""
         if link.is_of_tables:
-            return self._within(link.window)._then(self._with_new_partitions(link))
-        return self._then(link)
+            return self._within(link.window)._add_link(self._with_new_partitions(link))
+        return self._add_link(link)
 
-    def _then(self, link: ChainLink) -> ChainSoFar:
+    def _add_link(self, link: ChainLink) -> ChainSoFar:
         keys, in_full, holes = link.keys, link.in_full, self.all_holes
         since = keys - in_full
         if self.last is not None and (gone := self.whole - keys):
-            holes += (_hole(gone, link, self.last),)
+            holes += (_create_hole(gone, link, self.last),)
         if baseless := since - self.known:
-            holes += (_hole(baseless, self.last or link, link),)
+            holes += (_create_hole(baseless, self.last or link, link),)
         known = self.known | keys
         if link.is_of_tables and (incomplete := link.window - known):
-            holes, known = (*holes, _hole(incomplete, link, link)), link.window
+            holes, known = (*holes, _create_hole(incomplete, link, link)), link.window
         whole = in_full | (since & self.whole)
         return ChainSoFar(link, whole, known, holes, self.through.after(link.covered))
 
@@ -236,19 +238,19 @@ class ChainSoFar(Struct, frozen=True):
 
     @property
     def holes(self) -> tuple[Hole, ...]:
-        """What it has something of, and is not whole for."""
+        """The gaps that remain."""
         return tuple(
             replace(each, keys=left) for each in self.all_holes if (left := each.keys - self.whole)
         )
 
     @property
     def uncovered(self) -> KeySet:
-        """What it was asked for, and never had."""
+        """The requested keys that no backup of the chain covers."""
         return NO_KEYS if self.last is None else self.last.window - self.known
 
 
 def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
-    """Put together what the backups of a chain, oldest first, covered."""
+    """Combine the coverage of a chain's backups, oldest first."""
     end = reduce(ChainSoFar.then, links, ChainSoFar())
     usable, left = [], end.whole
     for link in reversed(links):
@@ -260,13 +262,13 @@ def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     )
 
 
-def _hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
+def _create_hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
     for each in lacking.uncovered:
         if KeySet((each.keys,)) & keys:
-            what = f"region {each.region_id}" if each.region_id else _shown(each.keys)
+            what = f"region {each.region_id}" if each.region_id else _format_keys(each.keys)
             return Hole(keys, lacking.name, other.name, f"{what} ({each.reason})")
-    return Hole(keys, lacking.name, other.name, _shown(keys.ranges[0]))
+    return Hole(keys, lacking.name, other.name, _format_keys(keys.ranges[0]))
 
 
-def _shown(keys: KeyRange) -> str:
+def _format_keys(keys: KeyRange) -> str:
     return f"keys {keys.start_key.hex().upper()} to {keys.end_key.hex().upper() or 'the end'}"

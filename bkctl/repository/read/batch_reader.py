@@ -1,10 +1,10 @@
-"""Reads the records of a chain as a store's would be read: as columns, key by key once.
+"""Read the records of a backup chain in vectorized batches, one version per key, as from a store.
 
-    layers     full   |----------------|        files of each backup, of the keys that count
+    layers     full   |----------------|        the files of each backup, for its usable keys
                incr 1     |--|      |--|        (`bkctl.repository.catalog.chain_coverage`)
-    pieces     |------|---|--|------|--|        between which other layers count
+    pieces     |------|---|--|------|--|        key ranges with a constant set of layers
 
-Only files of one family are read: those of `write` tell each version from any other.
+A reader opens the files of one column family. Those of `write` identify every version.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class _RecordLayer(Struct, frozen=True):
-    """One backup of the chain, and the raw user keys of which its files count."""
+    """One backup of the chain, and the raw user keys for which its files are used."""
 
     backup_dir: BackupDir
     files: dict[str, BackupFile]
@@ -46,12 +46,12 @@ class _RecordLayer(Struct, frozen=True):
 
 
 class ChainRecords:
-    """The records of one family of a chain, whose backups come oldest first; close it."""
+    """Reads one column family of a chain, whose backups are named oldest first. Call `close`."""
 
     def __init__(
         self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
     ) -> None:
-        """Read what the backups consist of; raises as `BackupDir.load_meta` does."""
+        """Load the metadata of the backups. Raise as `load_chain` does."""
         chain = load_chain(storage, list(names))
         self._layers = [
             _RecordLayer(
@@ -68,27 +68,29 @@ class ChainRecords:
         self._tables.close()
 
     def scan(self, lower: bytes, upper: bytes) -> ChainScan:
-        """Read `[lower, upper)` (data keys) in key order."""
+        """Return a scan of the data keys `[lower, upper)` in key order."""
         return ChainScan(self._tables, list(self._pieces(lower, upper)))
 
     def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
-        """The range, cut where other layers count, and the numbers of those that do."""
+        """Split the range wherever the set of usable layers changes, and yield each with its
+        layers.
+        """
         start = decode_data_key(lower) if lower > DATA_PREFIX else b""
         keys = KeyRange(start, b"" if upper >= DATA_END else decode_data_key(upper))
         within = [layer.usable.within(keys) for layer in self._layers]
         cuts = {each.start_key for own in within for each in own.ranges}
         cuts |= {each.end_key for own in within for each in own.ranges}
-        # An empty end is infinity, and none of the bounds between.
+        # An empty end key means infinity, so it is not an inner boundary.
         bounds = [start, *sorted(cuts - {start, b"", keys.end_key}), keys.end_key]
-        for first, behind in pairwise(bounds):
-            piece = KeyRange(first, behind)
+        for first, end in pairwise(bounds):
+            piece = KeyRange(first, end)
             levels = frozenset(n for n, own in enumerate(within) if own.has(piece))
             if levels:
                 yield (*_data_bounds(piece), levels)
 
 
 class ChainScan:
-    """Reads pieces one after the other."""
+    """Scans a sequence of key ranges, each with its own layers."""
 
     def __init__(
         self, tables: _ChainTables, pieces: Sequence[tuple[bytes, bytes, frozenset[int]]]
@@ -97,7 +99,10 @@ class ChainScan:
         self._scan: MergedScan | None = None
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and records; None at the end. Raises CorruptionError, StorageError."""
+        """Return the next batch of keys and records, or None at the end.
+
+        Raise CorruptionError or StorageError.
+        """
         while True:
             if self._scan is None:
                 if not self._pieces:
@@ -110,13 +115,13 @@ class ChainScan:
 
 
 class _File(LiveFile, frozen=True):
-    """A file of a backup, as one of a store; messages have its own name."""
+    """A backup file that the store's scanner can read. Messages use its name in the backup."""
 
     stored_as: str = ""
 
     @property
     def name(self) -> str:
-        """The backup and the file in it."""
+        """The name as `backup/file`."""
         return self.stored_as
 
 
@@ -125,7 +130,7 @@ def _shown(layer: _RecordLayer, file: BackupFile) -> str:
 
 
 class _ChainTables(Tables):
-    """The files of all layers; `levels` are the numbers of those to be read."""
+    """The SST files of all layers. `levels` are the indexes of the layers to read."""
 
     def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:
         super().__init__(Path(), _StoredFiles(layers, cipher))
@@ -155,7 +160,7 @@ class _ChainTables(Tables):
 
 
 class _StoredFiles(ViewFiles):
-    """Opens files of backups, by the names that `_ChainTables` gives them."""
+    """Opens backup files by the names that `_ChainTables` assigns."""
 
     def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
         self._cipher = cipher
@@ -171,13 +176,15 @@ class _StoredFiles(ViewFiles):
 
 
 class _StoredFile(FileReader):
-    """One of them, decrypted."""
+    """An open backup file that is decrypted as it is read."""
 
     def __init__(self, stored: RandomReader, file: BackupFile, cipher: Cipher | None) -> None:
         self._stored, self._reader = stored, plain_reader(stored, file, cipher)
         if stored.size != file.size:
             stored.close()
-            raise CorruptionError(f"{file.name}: has {stored.size} bytes, not {file.size}")
+            raise CorruptionError(
+                f"{file.name}: the file has {stored.size} bytes, but backupmeta records {file.size}"
+            )
 
     @property
     def size(self) -> int:

@@ -1,12 +1,13 @@
-"""Reads keys out of a backup and all it builds on, as of its end, without restoring any of it.
+"""Read keys from a backup chain as of its end timestamp, without restoring it.
 
-    key in no backup's coverage        not_covered    nobody knows
-    newest backup that has it: a put   found
-                              a delete deleted
-    in none of them                    not_found
+    the chain does not cover the key                not_covered
+    the newest backup with the key has a put        found
+    the newest backup with the key has a delete     deleted
+    no backup has the key                           not_found
 
-Of each backup those keys count that `coverage` says, as for a restore. Only the blocks are read
-that a key is in; where one full backup is named, or there is no other, only that is looked at.
+As in a restore, the chain's coverage determines which keys of each backup are used. Only the blocks
+that may contain a key are read. If a full backup is named, or is the only backup, the rest of the
+repository is not read.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
 
 
 class KeyState(str, Enum):
-    """What a chain says of a key."""
+    """The result of looking up a key in a chain."""
 
     FOUND = "found"
     DELETED = "deleted"
@@ -71,11 +72,11 @@ class KeyState(str, Enum):
 
 
 class Answer(Struct, frozen=True):
-    """What is known of a raw user key; `value` is None unless it was found.
+    """The state of a raw user key. `value` is None unless the key was found.
 
-    `backup` is the one that says so, empty if none does; `commit_ts` a TSO, 0 if unknown. `remark`
-    may say why a key is not covered. `expiry` is the unix second in which a raw pair goes, 0 for
-    never.
+    `backup` names the backup that has the key's newest version, if any. `commit_ts` is 0 if it is
+    unknown. `remark` may explain why the key is not covered. `expiry` is the Unix time at which a
+    RawKV pair expires, or 0 for never.
     """
 
     key: bytes
@@ -88,9 +89,10 @@ class Answer(Struct, frozen=True):
 
 
 class ChainReader:
-    """Answers what keys were at a chain's end; `passed_over` names newer, damaged backups.
+    """Looks up and scans keys as of the end of a chain.
 
-    `warnings` are about other backups that the choice of this chain skipped.
+    `passed_over` names corrupt backups that may be newer. `warnings` are about other backups that
+    were skipped in favor of this chain.
     """
 
     def __init__(
@@ -106,8 +108,8 @@ class ChainReader:
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
-        """Another one where one of the backups was taken anew under its name."""
-        self._contents = [self._contents_of(layer) for layer in layers]
+        """Changes if any backup of the chain is replaced by another one of the same name."""
+        self._contents = [self._open_versions(layer) for layer in layers]
 
     @property
     def all_warnings(self) -> list[str]:
@@ -116,7 +118,7 @@ class ChainReader:
 
     @property
     def newest(self) -> tuple[BackupDir, BackupMeta]:
-        """The backup as of whose end all is."""
+        """The directory and the metadata of the last backup of the chain."""
         return self._layers[-1].backup_dir, self._layers[-1].meta
 
     @property
@@ -124,81 +126,89 @@ class ChainReader:
         """The files of all backups of the chain."""
         return (file for layer in self._layers for file in layer.meta.files)
 
-    def _contents_of(self, layer: LoadedBackup) -> Versions:
+    def _open_versions(self, layer: LoadedBackup) -> Versions:
         meta, where = layer.meta, layer.backup_dir.where
         files = [each if each.cf else replace(each, cf=family_of_file(each)) for each in meta.files]
         if not meta.is_raw_kv:
             return BackupSnapshot(layer.backup_dir, files, self._cipher)
         if len(families := {each.cf for each in files}) > 1:
             shown = ", ".join(sorted(families))
-            raise UsageError(f"{where} has raw pairs of several column families ({shown})")
+            raise UsageError(
+                f"{where} cannot be read: it has RawKV data of several column families ({shown})"
+            )
         version, end_ts = meta.api_version, self.end_ts
         return RawSnapshot(layer.backup_dir, files, self._cipher, version, end_ts)
 
     def get(self, raw_key: bytes) -> Answer:
-        """What is known of one key.
+        """Look up one raw user key.
 
-        Raises DamagedBackupError, StorageError, and UsageError for a missing or wrong cipher.
+        Raise DamagedBackupError, StorageError, or UsageError if the encryption key is missing or
+        wrong.
         """
-        with self._telling_damage():
+        with self._reporting_corruption():
             keys = KeyRange(raw_key, raw_key + b"\0")
-            if self._has_file_of(raw_key):
+            if self._is_spanned_by_file(raw_key):
                 layers = [(self._contents[0], KeySet((keys,)))]
             elif self.coverage.whole.has(keys):
                 layers = self._usable_layers()
             else:
-                return Answer(raw_key, KeyState.NOT_COVERED, remark=self._why_not(raw_key))
+                return Answer(
+                    raw_key, KeyState.NOT_COVERED, remark=self._explain_not_covered(raw_key)
+                )
             found = version_in_chain(layers, raw_key)
             return Answer(raw_key, KeyState.NOT_FOUND) if found is None else self._answer(*found)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Answer]:
-        """Yield all keys of [start, end) that are found, in key order; an empty end is infinity.
+        """Yield the existing keys of `[start, end)` in key order. An empty end means infinity.
 
-        Raises as `get` does.
+        Raise as `get` does.
         """
-        with self._telling_damage():
+        with self._reporting_corruption():
             for number, version in versions_of_chain(self._usable_layers(), start, end):
                 if version.value is not None:
                     yield self._answer(number, version)
 
     def pairs(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (key, value) of all that the chain shows in a range."""
-        with self._telling_damage():
+        """Yield the key-value pairs of `[start, end)` as of the end of the chain."""
+        with self._reporting_corruption():
             yield from pairs_of_chain(self._usable_layers(), start, end)
 
     def tables(self) -> list[TableInfo]:
-        """TiDB's tables at the end, by their schemas in the backups."""
-        with self._telling_damage():
+        """Return TiDB's tables as of the end of the chain."""
+        with self._reporting_corruption():
             return list(tables_at_end(self._schemas(), self._layers[-1].backup_dir))
 
     def table(self, table_id: int) -> TableInfo | None:
-        """The table of TiDB that has keys with this id at the end; None if none is found."""
-        with self._telling_damage():
+        """Return the table or partitioned table that has this physical ID, or None."""
+        with self._reporting_corruption():
             return self.found_tables.of(table_id)
 
     def named_keys(self, *texts: str) -> NamedKeys:
-        """Reads keys that are written by the names that tables have at the end."""
-        with self._telling_damage():
+        """Return a parser for keys that start with table names, as of the end of the chain."""
+        with self._reporting_corruption():
             return self.found_tables.named(texts)
 
     @cached_property
     def found_tables(self) -> ChainTables:
-        """The tables of TiDB that were found so far."""
+        """The cache of TiDB tables that have been looked up."""
         backup_dir, meta = self.newest
         return ChainTables(backup_dir, meta.tables, self._schemas)
 
     def _schemas(self) -> SchemaReader:
         keys = KeySet((KeyRange(SCHEMAS, SCHEMAS_END),))
         layers: list[tuple[Versions, KeySet]] = []
-        # What is covered takes requests to find out, which nothing is to wait for in vain.
+        # Computing the coverage takes storage requests, so skip it if there are no meta keys.
         if not self.newest[1].is_raw_kv and any(keys.meets(each.keys) for each in self.files):
             is_lone = len(self._layers) == 1
             layers = [(self._contents[0], keys)] if is_lone else self._usable_layers()
         return SchemaReader(partial(pairs_of_chain, layers))
 
     def not_covered(self, start: bytes, end: bytes) -> KeySet:
-        """The keys of [start, end) that nobody knows of; of all keys, those that a chain lacks."""
-        with self._telling_damage():
+        """Return the keys of `[start, end)` that the chain does not cover.
+
+        For an unlimited range, return only the chain's gaps.
+        """
+        with self._reporting_corruption():
             if not start and not end and not self.is_partial:
                 return KeySet.of(keys for hole in self.coverage.holes for keys in hole.keys.ranges)
             return KeySet.of([KeyRange(start, end)]) - self.coverage.whole
@@ -212,8 +222,10 @@ class ChainReader:
             version.key, state, version.value, name, version.commit_ts, expiry=version.expiry
         )
 
-    def _has_file_of(self, raw_key: bytes) -> bool:
-        """Whether a single full backup has a file over the key, and so covered it for sure."""
+    def _is_spanned_by_file(self, raw_key: bytes) -> bool:
+        """Return whether the chain is one full backup with a file that spans, and so covers, the
+        key.
+        """
         return (
             len(self._layers) == 1
             and not self.is_partial
@@ -225,7 +237,7 @@ class ChainReader:
 
     @property
     def is_partial(self) -> bool:
-        """Whether keys are missing among the others, as the store was damaged."""
+        """Whether keys are missing because the store was corrupt."""
         return self._layers[0].meta.is_partial
 
     def _usable_layers(self) -> list[tuple[Versions, KeySet]]:
@@ -236,11 +248,11 @@ class ChainReader:
         """The keys that the chain can restore."""
         return self._chain.coverage
 
-    def _why_not(self, raw_key: bytes) -> str:
+    def _explain_not_covered(self, raw_key: bytes) -> str:
         report = self._layers[0].report if self.is_partial else None
         for each in () if report is None else report.lost:
             if raw_key in KeySet((each.keys,)):
-                return f"the store had lost it: {each.reason}"
+                return f"the key was lost in the corrupt store: {each.reason}"
         holes = (hole for hole in self.coverage.holes if raw_key in hole.keys)
         hole = next(holes, None)
         if hole is None and raw_key not in self.coverage.scope:
@@ -248,8 +260,10 @@ class ChainReader:
         return "" if hole is None else str(hole)
 
     @contextlib.contextmanager
-    def _telling_damage(self) -> Iterator[None]:
-        """Tell what is damaged from what is only read with a wrong key."""
+    def _reporting_corruption(self) -> Iterator[None]:
+        """Convert read errors to DamagedBackupError, unless their cause is a
+        wrong encryption key.
+        """
         try:
             yield
         except NotFoundError as e:
@@ -274,15 +288,14 @@ def open_chain(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> ChainReader:
-    """Open the backup `name`, the newest that ends by `at` (a TSO), or the newest, to read keys.
+    """Open the chain of the backup `name`, of the newest that ends by `at`, or of the newest.
 
-    With `store_id`, the newest of that store; a name needs none.
-    Raises UsageError where there is no such backup, or one that it needs is missing;
-    DamagedBackupError, StorageError.
+    `store_id` limits the choice to one store's backups, unless there is a `name`. Raise UsageError
+    if the backup or its base is missing, DamagedBackupError, or StorageError.
     """
     try:
         is_clear = at is None and store_id is None
-        lone = _lone_backup(storage, name) if is_clear else None
+        lone = _load_standalone(storage, name) if is_clear else None
         if lone is not None:
             return ChainReader(LoadedChain(storage, [lone]), cipher)
         catalog = read_catalog(storage)
@@ -294,8 +307,8 @@ def open_chain(
         raise DamagedBackupError(str(e)) from e
 
 
-def _lone_backup(storage: Storage, name: str | None) -> LoadedBackup | None:
-    """The backup that is meant, if that is clear without the others, and it needs none of them."""
+def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
+    """Return the requested backup if it is a full one that can be chosen without the catalog."""
     try:
         if name not in (None, LATEST):
             # A backup at the URL itself may have the same name.
@@ -304,16 +317,16 @@ def _lone_backup(storage: Storage, name: str | None) -> LoadedBackup | None:
             backup_dir = _only_backup(storage)
         layer = None if backup_dir is None else load_backup(backup_dir)
     except UsageError:
-        return None  # the catalogue knows what to say
+        return None  # The catalog produces the better error message.
     if layer is None or layer.meta.start_version:
         return None
-    # One that lacks keys is taken only where it is named.
+    # A partial backup is used only if it is named.
     is_named = name not in (None, LATEST) or isinstance(backup_dir, RootBackupDir)
     return layer if is_named or not layer.meta.is_partial else None
 
 
 def _only_backup(storage: Storage) -> BackupDir | None:
-    """The one place of a backup that there is, if there is no other."""
+    """Return the directory of the only backup in the storage, or None if there are several."""
     names = backup_folders(storage)
     if not names:
         return RootBackupDir(storage, root_name(storage))

@@ -51,7 +51,7 @@ def test_a_benchmark_makes_no_plain_backups_of_it(
     opened = ["--db", store.path, "--region-map", regions, "--end-ts", END_TS]
     refused = bkctl("bench", *opened, "--work-dir", tmp_path)
     assert refused.code == 2
-    assert refused.stderr.endswith("measure a made store, or take a backup of it to noop://\n")
+    assert refused.stderr.endswith("or time `bkctl backup --storage noop://`\n")
 
 
 def test_a_configuration_file_may_name_it(
