@@ -6,17 +6,17 @@ __version__ = "0.3.0"
 
 
 def build_commit() -> str:
-    """The commit that this was installed from, or is checked out; empty if nobody tells."""
+    """Return the Git commit that bkctl was installed or is run from, or "" if it is unknown."""
     import json
     from importlib import metadata
     from pathlib import Path
 
     try:
-        told = metadata.distribution("bkctl").read_text("direct_url.json")
-        if told and (commit := json.loads(told).get("vcs_info", {}).get("commit_id")):
+        direct_url = metadata.distribution("bkctl").read_text("direct_url.json")
+        if direct_url and (commit := json.loads(direct_url).get("vcs_info", {}).get("commit_id")):
             return str(commit)[:10]
         git = Path(__file__).parents[1] / ".git"
-        if git.is_file():  # of a worktree
+        if git.is_file():  # in a worktree, .git is a file that points to the Git directory
             git = Path(git.read_text().removeprefix("gitdir: ").strip())
         head = (git / "HEAD").read_text().strip()
         if not head.startswith("ref: "):

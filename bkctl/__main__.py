@@ -1,6 +1,6 @@
-"""Where the program starts, for `bkctl` as for `python -m bkctl`.
+"""Start the program, for both `bkctl` and `python -m bkctl`.
 
-Worker processes import this module again, so it imports nothing but what is built in.
+Worker processes import this module again, so its top-level imports must stay cheap.
 """
 
 import atexit
@@ -12,15 +12,15 @@ from bkctl.process import interrupts
 
 
 def main() -> None:
-    """Run the command line; never returns, the exit code says how it went."""
+    """Run the command line and exit with the command's exit code."""
     interrupts.end_at_once()
-    # Numpy's algebra is not used; its threads would cost each process a tenth of a second.
+    # NumPy's linear algebra is unused, and starting its threads costs 0.1 s per process.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # Arrow's allocator would start a thread, and then no worker could be forked.
+    # Arrow's allocator would start a thread, which makes forking workers unsafe.
     os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
-    # Where gRPC is loaded it would look after forks, and say so on stderr; none of ours uses it.
+    # gRPC's fork handlers write to stderr, and no forked worker uses gRPC.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # Loading makes 80,000 objects and no garbage to look for among them.
+    # Imports create 80,000 objects and no garbage, so collecting during them is wasted time.
     gc.set_threshold(200_000)
     try:
         from bkctl.cli import app
@@ -29,16 +29,16 @@ def main() -> None:
     finally:
         interrupts.settle()
         interrupts.deafen()
-        # The system takes it all back at once; nothing is to be looked through for that.
+        # The operating system frees all memory at exit, so skip the final garbage collection.
         gc.freeze()
         if processes := sys.modules.get("bkctl.process.processes"):
             processes.end_all()
 
 
 def program() -> None:
-    """Run it as all that a process does: Python is spared taking 500 modules apart at the end."""
+    """Run `main`, then exit the process without the slow teardown of some 500 modules."""
     codes: list[int] = []
-    # What is registered first runs last, and all threads have ended by then.
+    # The first registered handler runs last, after all threads have ended.
     atexit.register(_leave, codes)
     try:
         main()
@@ -53,7 +53,7 @@ def _leave(codes: list[int]) -> None:
         for stream in filter(None, (sys.stdout, sys.stderr)):
             stream.flush()
     except (OSError, ValueError):
-        return  # Python's own end tells of it
+        return  # the normal interpreter shutdown reports the error
     if codes:
         os._exit(codes[0])
 

@@ -1,8 +1,8 @@
-"""The command line: which commands there are, what they have in common, and how errors end.
+"""Define the command line: the list of commands, their shared behavior and error handling.
 
-Results go to stdout, all else to stderr. The exit code of an error belongs to its class in
-`bkctl.errors`. A user's mistake, a damaged input, an interrupt or a closed pipe never ends in a
-traceback: only a fault of the program does.
+Results go to stdout, and everything else to stderr. An error's class in `bkctl.errors` determines
+the exit code. A usage error, corrupt input, an interrupt or a closed pipe never causes a traceback;
+only a bug in bkctl does.
 """
 
 from __future__ import annotations
@@ -33,48 +33,61 @@ from bkctl.process.shortage import LACKING, starved, what_failed
 from bkctl.ui.terminal import log, quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 
-HELP = """Consistent, verifiable, restorable backups of TiKV stores, straight from their RocksDB
-directories.
+HELP = """Take consistent, verifiable backups of TiKV stores directly from their RocksDB
+directories, and restore them.
 
 \b
 Example:
-  bkctl ranges --db /var/lib/tikv --region-map regions.json
+  # Nightly backup: incremental, with a full backup every 7 days
+  bkctl backup --db /var/lib/tikv --storage /backups \\
+      --incremental --full-every 7d
+  # Back up the stores of a cluster that no longer starts
+  bkctl backup --db '/mnt/tikv*' --storage /backups
+  # Restore the latest backup into an empty cluster
+  bkctl restore latest --storage /backups --pd 10.0.0.1:2379
+  # Restore one table into a running TiDB, under a new name
+  bkctl restore latest --storage /backups --pd 10.0.0.1:2379 \\
+      --tidb 10.0.0.1:4000 --filter shop.orders \\
+      --rename shop.orders=shop.orders_old
+  # Export the tables of the latest backup, without a cluster
+  bkctl export --storage /backups --to /exports/shop --format csv
 
-Every option can stand in a file (--config, else ./bkctl.toml, else ~/.config/bkctl/config.toml) or
-in a variable: BKCTL_REGION_MAP sets --region-map. The command line wins, then the variable.
+Options can also be set in a configuration file (--config, otherwise ./bkctl.toml, otherwise
+~/.config/bkctl/config.toml) or in environment variables: BKCTL_REGION_MAP sets --region-map. The
+command line overrides environment variables, which override the file.
 
 \b
-Exit codes: 0 done; 1 failed; 2 bad option or unreadable input, nothing was
-started; 3 some ranges failed; 4 some ranges failed, all on locked keys;
-5 verify found damage; 6 another run holds the repository's lock;
-7 published, but some regions lacked a majority; 8 published without what a
-damaged store has lost; 129/130/143 interrupted.
+Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input, nothing
+was started; 3 some key ranges failed; 4 some key ranges failed, all because of
+transaction locks; 5 a backup is corrupt; 6 another run holds the repository
+lock; 7 backup finalized, but some Regions had no Raft quorum; 8 backup
+finalized without the keys that a corrupt store has lost;
+129/130/143 interrupted.
 """
 
 
 COMMANDS = {
-    "backup": "Take a backup of a store as of --end-ts.",
+    "backup": "Take a full or incremental backup of TiKV stores.",
     "bench": "Measure backup speed on this machine.",
-    "completion": "Print what makes a shell complete commands, options and values.",
-    "copy": "Copy backups, with all they build on, into another repository, verified on the way.",
-    "delete": "Delete backups by their names, and what runs left unfinished.",
-    "export": "Write tables as Parquet, CSV or SQL, out of backups or straight from stores.",
-    "get": "Read one key out of a backup, with all it builds on, without restoring it.",
-    "list": "List the backups of a repository, incrementals below what they build on.",
-    "merge": "Merge a chain into one full backup as of its end, from the backups alone.",
-    "pin": "Pin backups: bkctl prune keeps them, with all they build on.",
-    "prune": "Remove the backups that no --keep option keeps, and what dead runs left.",
-    "ranges": "Plan a backup and show its ranges, without reading data but TiDB's schemas.",
-    "regions": "Print a store's own regions as PD's JSON, those of several stores, or check a "
-    "region map.",
-    "restore": "Restore a backup, with all it builds on, into a cluster or a directory.",
-    "scan": "Read a range of keys out of a backup, with all it builds on, without restoring it.",
-    "seal": "Seal the backup NAME: check its parts, and publish it.",
-    "show": "Show one backup: window, ranges, figures by column family and region, files, report.",
-    "tag": "Change the tags of backups, which bkctl prune --keep-tag goes by.",
-    "tso": "Convert timestamps: a TSO to its time, a time to its TSO.",
-    "unpin": "Unpin backups: bkctl prune may remove them again.",
-    "verify": "Prove backups whole: the newest one, those that are named, or --all.",
+    "completion": "Print a tab completion script for bash, zsh or fish.",
+    "copy": "Copy backups and their base backups to another repository.",
+    "delete": "Delete the named backups, complete or unfinished.",
+    "export": "Export tables from a backup or stores to Parquet, CSV or SQL.",
+    "get": "Read one key from a backup without restoring it.",
+    "list": "List the backups in a repository, grouped by backup chain.",
+    "merge": "Merge a full backup and its incremental backups into one.",
+    "pin": "Protect backups and their base backups from prune and delete.",
+    "prune": "Remove old backups according to the --keep-* retention rules.",
+    "ranges": "Show the key ranges that a backup would read (a dry run).",
+    "regions": "Show the Regions of TiKV stores, or check a Region map file.",
+    "restore": "Restore a backup into a cluster or a RocksDB directory.",
+    "scan": "Read a key range from a backup without restoring it.",
+    "seal": "Finalize a backup taken per store with bkctl backup --part.",
+    "show": "Show the time range, statistics and files of one backup.",
+    "tag": "Add or remove backup tags, which prune --keep-tag uses.",
+    "tso": "Convert between TSO timestamps and calendar times.",
+    "unpin": "Unpin backups, so that prune and delete can remove them.",
+    "verify": "Check backups for corruption, or compare them with a store.",
 }
 _MODULES = {
     "backup": "bkctl.commands.backup.command",
@@ -99,35 +112,35 @@ _MODULES = {
     "unpin": "bkctl.commands.repo.unpin",
     "verify": "bkctl.commands.repo.verify",
 }
-"""All commands, and what each is for: the first line of its help."""
+"""The module that implements each command. `COMMANDS` has the first line of its help."""
 
 WATCHED = frozenset({"copy", "export", "merge", "prune", "restore", "verify"})
-"""Those that `bkctl.commands.runtime.command_reporting` watches over."""
+"""The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
 
 
 class BkctlGroup(TyperGroup):
-    """The program: whatever a command raises becomes one line on stderr and an exit code.
+    """The top-level command, which turns errors into one line on stderr and an exit code.
 
-    A command is loaded when it is asked for: all of them take longer than many a run of one.
+    Commands are imported on demand, because importing all of them takes longer than many runs.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read what stands before the command."""
+        """Parse the arguments that precede the command name."""
         if not args:
-            return super().parse_args(ctx, args)  # which prints the help
+            return super().parse_args(ctx, args)  # prints the help
         if args[0] == "__complete":
             self._complete(ctx, args[1:])
         if args[0] == "help":
             args = [*args[1:], "--help"]
-        ctx.meta["bkctl.json"] = _asks_for_json(args)  # also of a command that there is not
+        ctx.meta["bkctl.json"] = _asks_for_json(args)  # also applies if the command is unknown
         try:
             return super().parse_args(ctx, args)
         except typer.TyperException as e:
             self._explain_misplaced(ctx, args, e)
-            _complain(e, is_json=ctx.meta["bkctl.json"])
+            _exit_with_usage_error(e, is_json=ctx.meta["bkctl.json"])
 
     def _explain_misplaced(self, ctx: Any, args: list[str], error: Any) -> None:
-        """Say of an option before the command that it belongs behind it, if the command has it."""
+        """Rewrite `error` to say that the option goes after the command, if the command has it."""
         option = getattr(error, "option_name", None)
         name = next((arg for arg in args if arg in COMMANDS), None)
         if name and any(option in known.opts for known in self.get_command(ctx, name).params):
@@ -135,38 +148,41 @@ class BkctlGroup(TyperGroup):
             error.possibilities = None
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """What may stand before the command."""
+        """Return the top-level options, with fast value parsing enabled."""
         return list(map(understand, super().get_params(ctx)))
 
     def _complete(self, ctx: Any, arguments: list[str]) -> None:
-        """Answer a shell that asks what may stand where the cursor is."""
+        """Print the tab completion candidates for a shell, and exit."""
         from bkctl.commands.query.completion_candidates import answer
 
         typer.echo(answer(ctx, self, arguments), nl=False)
         ctx.exit()
 
     def purposes(self) -> Iterable[tuple[str, str]]:
-        """The names of all commands, and what each is for."""
+        """Return the name and one-line summary of each command."""
         return COMMANDS.items()
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """The names of all commands."""
+        """Return the names of all commands."""
         return list(COMMANDS)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write what each command is for; none is loaded for that."""
+        """Write each command's summary to the help, without importing any command."""
         commands = [TyperCommand(name, short_help=purpose) for name, purpose in COMMANDS.items()]
         TyperGroup(commands=commands).format_commands(ctx, formatter)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """The command of that name; None if there is none, all being there to be suggested."""
+        """Load and return the named command, or None if the name is unknown.
+
+        For an unknown name, all commands are loaded so that Typer can suggest a similar one.
+        """
         for name in (cmd_name,) if cmd_name in COMMANDS else COMMANDS:
             if name not in self.commands:
                 self.commands[name] = _command(name)
         return super().get_command(ctx, cmd_name)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command that was named."""
+        """Reset the process-wide output settings and run the selected command."""
         _open_missing_streams()
         log.use(log.LogFormat.JSON if ctx.meta["bkctl.json"] else log.LogFormat.TEXT)
         log.keep_in(None)
@@ -177,23 +193,23 @@ class BkctlGroup(TyperGroup):
 
 
 class BkctlCommand(TyperCommand):
-    """A command; a complaint about an option's value says where the value came from."""
+    """A subcommand whose errors name the file or environment variable of an invalid value."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """The command's options and arguments."""
+        """Return the command's options and arguments, with fast value parsing enabled."""
         return list(map(understand, super().get_params(ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """What follows the command's name in its usage: arguments as they write themselves."""
+        """Return the words that follow the command name in the usage line."""
         arguments = (each for each in self.params if each.param_type_name == "argument")
         return ["[OPTIONS]", *map(written_argument, arguments)]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        """Write what --help says."""
+        """Write the text of --help or --help-all."""
         write_help(self, ctx, formatter)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command, and tell how it ended, if it is one that is watched over."""
+        """Run the command, with hooks and metrics if it is listed in `WATCHED`."""
         warn_of_variables(self)
         try:
             if self.name not in WATCHED:
@@ -209,12 +225,12 @@ class BkctlCommand(TyperCommand):
             quiet.end(went_well=True)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Read the command's own part of the command line."""
-        if _asks_for_json(args):  # also of what is wrong with the options themselves
+        """Parse the arguments that follow the command name."""
+        if _asks_for_json(args):  # errors in the options must be JSON, too
             log.use(log.LogFormat.JSON)
-        # Eager, but maybe not read yet when another option is complained of.
+        # --redact is eager, but an error in another option may be reported before it is parsed.
         redaction.use("--redact" in args or bool(os.environ.get("BKCTL_REDACT")))
-        log_file = _asked(args, "--log-file", "BKCTL_LOG_FILE")
+        log_file = _peek_option(args, "--log-file", "BKCTL_LOG_FILE")
         try:
             return super().parse_args(ctx, args)
         except typer.BadParameter as e:
@@ -223,19 +239,25 @@ class BkctlCommand(TyperCommand):
                 e.message = f"{e.message} ({origin})"
             raise
         except typer.TyperException:
-            # No option has been looked at yet.
+            # No option callback has run yet, so the log file is not open.
             if log_file:
                 log.keep_in(Path(log_file))
             raise
 
 
 def _asks_for_json(args: list[str]) -> bool:
-    """Whether options, bad ones perhaps, ask for JSON lines; a file's are not known yet."""
-    return _asked(args, "--log-format", "BKCTL_LOG_FORMAT") == log.LogFormat.JSON.value
+    """Return whether the unparsed arguments or the environment select JSON log lines.
+
+    The configuration file has not been read at this point.
+    """
+    return _peek_option(args, "--log-format", "BKCTL_LOG_FORMAT") == log.LogFormat.JSON.value
 
 
-def _asked(args: list[str], option: str, variable: str) -> str:
-    """An option's text among options that may be bad, or in its variable; empty for none."""
+def _peek_option(args: list[str], option: str, variable: str) -> str:
+    """Return an option's value from unparsed arguments, or else from its environment variable.
+
+    Return an empty string if neither sets it.
+    """
     wanted = os.environ.get(variable, "")
     for position, arg in enumerate(args):
         name, _, value = arg.partition("=")
@@ -246,7 +268,7 @@ def _asked(args: list[str], option: str, variable: str) -> str:
 
 @contextlib.contextmanager
 def error_boundary() -> Iterator[None]:
-    """Turn errors meant for users into a line on stderr and `typer.Exit`; others pass."""
+    """Convert user-facing errors into a line on stderr and `typer.Exit`; let others propagate."""
     try:
         with _signals_unwind():
             try:
@@ -255,30 +277,32 @@ def error_boundary() -> Iterator[None]:
                 sys.stdout.flush()
             interrupts.settle()
     except BkctlError as e:
-        _say(e, str(e) if e.kind == "other" else f"{e.kind}: {e}", e.kind)
+        _log_error(e, str(e) if e.kind == "other" else f"{e.kind}: {e}", e.kind)
         raise typer.Exit(exit_code_of(e)) from None
     except BrokenPipeError:
         _flush_or_discard_stdout()
         raise typer.Exit(1) from None
     except OSError as e:
         is_output = not e.filename and e.errno not in LACKING - {errno.ENOSPC}
-        _say(e, f"cannot write the output: {e.strerror or e}" if is_output else what_failed(e))
+        _log_error(
+            e, f"cannot write the output: {e.strerror or e}" if is_output else what_failed(e)
+        )
         _flush_or_discard_stdout()
         raise typer.Exit(1) from None
     except KeyboardInterrupt as e:
-        _say(e, "interrupted")
+        _log_error(e, "interrupted")
         raise typer.Exit(exit_code_of(e)) from None
     except typer.TyperException as e:
-        _complain(e, is_json=log.is_json())
+        _exit_with_usage_error(e, is_json=log.is_json())
     except Exception as e:
         if (want := starved(e)) is None:
             raise
-        _say(e, what_failed(want))
+        _log_error(e, what_failed(want))
         raise typer.Exit(1) from None
 
 
-def _complain(error: Any, *, is_json: bool) -> NoReturn:
-    """Say in one line what is wrong with the command line, and end."""
+def _exit_with_usage_error(error: Any, *, is_json: bool) -> NoReturn:
+    """Log a command-line usage error as one line, and exit with its exit code."""
     if near := getattr(error, "possibilities", None):
         error.message += f". Did you mean {near[0]}?"
         error.possibilities = None
@@ -293,17 +317,17 @@ def _complain(error: Any, *, is_json: bool) -> NoReturn:
 
 
 def _open_missing_streams() -> None:
-    """Let a closed stdout or stderr (`>&-`), which Python has None for, be /dev/null."""
+    """Replace a closed stdout or stderr (`>&-`), which Python sets to None, with /dev/null."""
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115 - open to the end
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
 
 
-def _say(error: BaseException, message: str, kind: str = "other") -> None:
+def _log_error(error: BaseException, message: str, kind: str = "other") -> None:
     log.error("error", message, kind=kind, exit_code=exit_code_of(error))
 
 
 def _flush_or_discard_stdout() -> None:
-    """Let what cannot be written go nowhere, or the interpreter would complain at its end."""
+    """Flush stdout. If that fails, redirect it to /dev/null so that Python exits silently."""
     try:
         sys.stdout.flush()
     except OSError:
@@ -332,18 +356,18 @@ def _show_version(wanted: bool) -> None:
 
 
 def _command(name: str) -> Any:
-    """A command as Typer makes it of the function that its module names like itself."""
+    """Import a command's module and build a Typer command from the function of the same name."""
     from bkctl.commands.options.logging import with_log_options
 
     module = importlib.import_module(_MODULES[name])
     function = getattr(module, name if name != "list" else "list_")
-    alone = _typer()
+    single_app = _typer()
     settings = getattr(module, "CONTEXT", None)
     help_text = f"{COMMANDS[name]}\n\n{module.HELP}"
-    alone.command(name, cls=BkctlCommand, help=help_text, context_settings=settings)(
+    single_app.command(name, cls=BkctlCommand, help=help_text, context_settings=settings)(
         flattened(function)
     )
-    command = typer.main.get_command(alone)
+    command = typer.main.get_command(single_app)
     if name in WATCHED:
         from bkctl.commands.runtime.command_reporting import with_watch_options
 
@@ -354,7 +378,7 @@ def _command(name: str) -> Any:
 def _typer(**settings: Any) -> typer.Typer:
     return typer.Typer(
         add_completion=False,
-        # Plain help: it starts faster, and brackets and backslashes in it mean themselves.
+        # Plain help starts faster, and does not treat brackets and backslashes as markup.
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
         **settings,
@@ -375,7 +399,10 @@ def program(
     config: Annotated[
         Path | None,
         typer.Option(
-            "--config", metavar="FILE", envvar="BKCTL_CONFIG", help="A file of options, in TOML."
+            "--config",
+            metavar="FILE",
+            envvar="BKCTL_CONFIG",
+            help="Read options from this TOML configuration file.",
         ),
     ] = None,
     version: Annotated[
@@ -385,4 +412,4 @@ def program(
         ),
     ] = False,
 ) -> None:
-    """What stands before the command; `--config` is read by the command's own."""
+    """Declare the top-level options. The subcommand's own --config callback reads the file."""

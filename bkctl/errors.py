@@ -1,9 +1,9 @@
-"""The one error tree: every failure a user can meet, its exit code, and TiKV's word for its kind.
+"""Define the errors that users can see, with their exit codes and TiKV error kinds.
 
-An error's text is one line that says what is wrong, where, and what to do about it. The exit code
-belongs to the class; `kind` is the word that reports use for it (those of TiKV's backup responses:
-key_is_locked, not_leader, region_not_found, epoch_not_match, server_is_busy, corruption, storage,
-other).
+An error message is one line that names the operation, the object, the cause and the remedy. The
+class determines the exit code. `kind` is the category shown in reports, and follows TiKV's backup
+responses: key_is_locked, not_leader, region_not_found, epoch_not_match, server_is_busy, corruption,
+storage or other.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import ClassVar
 
 
 class BkctlError(Exception):
-    """Base of all errors meant for a user: `str(error)` is the whole message, on one line."""
+    """Base class of user-facing errors. `str(error)` is the complete one-line message."""
 
     exit_code: ClassVar[int] = 1
     kind: ClassVar[str] = "other"
     raw_key: bytes | None = None
-    """The user key whose records alone it is about, where there is such a one."""
+    """The user key that the error concerns, if it affects only the records of one key."""
 
 
 class UsageError(BkctlError):
-    """A bad option, or an input that cannot be read: nothing was started."""
+    """An option is invalid or an input is unreadable, and no work was started."""
 
     exit_code = 2
 
@@ -35,36 +35,37 @@ def missing_library(feature: str, *requirements: str) -> UsageError:
 
 
 class RegionMapError(UsageError):
-    """A region map that cannot be used; names the file, the region and the field."""
+    """A Region map is unusable. The message names the file, the Region and the field."""
 
 
 class SourceError(UsageError):
-    """The directory given as a store is none, or is one that plain RocksDB cannot read."""
+    """The specified directory is not a store, or standard RocksDB cannot read it."""
 
 
 class CorruptionError(BkctlError):
-    """Stored data that contradicts itself: a checksum, a length, an order, a missing part."""
+    """Stored data is corrupt: a checksum, length or key order is wrong, or data is missing."""
 
     kind = "corruption"
 
 
 class DamagedBackupError(CorruptionError):
-    """Damage in a backup that was to be read."""
+    """A backup that had to be read is corrupt."""
 
     exit_code = 5
 
 
 class NoBaseError(BkctlError):
-    """Keys have to be taken in full, as no backup can be put over what a chain has of them.
+    """Some keys need a full backup, because no incremental backup can be applied to the chain.
 
-    The store shows an older version than that, or it cannot be read. No user meets this.
+    Either the store has an older version of a key than the backup chain, or the chain is
+    unreadable. bkctl handles this error internally, so users never see it.
     """
 
     kind = "no_base"
 
 
 class KeyIsLockedError(BkctlError):
-    """A lock at or below the backup's timestamp stands in the range."""
+    """The key range contains a transaction lock at or before the backup timestamp."""
 
     exit_code = 4
     kind = "key_is_locked"
@@ -77,29 +78,31 @@ class StorageError(BkctlError):
 
 
 class RangesFailedError(BkctlError):
-    """Some ranges failed: nothing is published, what is finished stays for a later try."""
+    """Some key ranges failed. The backup is not finalized; finished ranges are
+    kept for resuming.
+    """
 
     exit_code = 3
 
 
 class RepositoryLockedError(BkctlError):
-    """Another run holds the repository's lock; names it."""
+    """Another run holds the repository lock. The message identifies that run."""
 
     exit_code = 6
 
 
 class WorkerDiedError(BkctlError):
-    """A worker process ended without an answer (killed, out of memory, crashed)."""
+    """A worker process exited without a result (it was killed, ran out of memory or crashed)."""
 
 
 class ClusterError(BkctlError):
-    """A living cluster (PD, a TiKV) did not answer in time, or does not do what it is asked for."""
+    """PD or TiKV in a running cluster timed out, or rejected a request."""
 
 
 class CancelledError(BkctlError):
-    """The run was told to stop; `signum` is the signal (1, 2 or 15), the exit code 128 + signum."""
+    """A signal stopped the run. `signum` is 1, 2 or 15, and the exit code is 128 + `signum`."""
 
-    def __init__(self, signum: int, outcome: str = "nothing was published") -> None:
+    def __init__(self, signum: int, outcome: str = "no backup was finalized") -> None:
         super().__init__(f"interrupted; {outcome}")
         self.signum = signum
 

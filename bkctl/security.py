@@ -1,4 +1,4 @@
-"""TLS towards a cluster: whom to trust, and who we are, from PEM files that its operators have."""
+"""Load the PEM files for TLS connections to a cluster, and explain TLS failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SIGNED = (9, 10, 62, 64)
 
 
 class Tls(Struct, frozen=True):
-    """The files of `--ca`, `--cert` and `--key`; without `ca`, the machine's are trusted."""
+    """The files of `--ca`, `--cert` and `--key`. Without `ca`, the system's CAs are trusted."""
 
     ca: Path | None = None
     cert: Path | None = None
@@ -30,24 +30,28 @@ class Tls(Struct, frozen=True):
 
     @property
     def pair(self) -> tuple[str, str] | None:
-        """The client's certificate and its key, as HTTP clients take them."""
+        """The paths of the client certificate and its key, in the form that HTTP clients expect."""
         return (str(self.cert), str(self.key)) if self.cert and self.key else None
 
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """The contents of `ca`, `key` and `cert`, as gRPC takes them; UsageError as `make_tls`."""
+        """Return the contents of `ca`, `key` and `cert` for gRPC; raise
+        UsageError if unreadable.
+        """
         return _read("--ca", self.ca), _read("--key", self.key), _read("--cert", self.cert)
 
 
 def make_tls(ca: Path | None, cert: Path | None, key: Path | None) -> Tls | None:
-    """What the three options ask for, None for no TLS.
+    """Validate --ca, --cert and --key and return the TLS settings, or None if none is set.
 
-    Raises UsageError naming the option whose file cannot be read, or does not hold what it is for.
+    Raise UsageError, naming the option, if a file is unreadable or has the wrong contents.
     """
     if ca is None and cert is None and key is None:
         return None
     if (cert is None) != (key is None):
-        lacking = "--cert" if cert is None else "--key"
-        raise UsageError(f"{lacking} is missing: a client's certificate and its key go together")
+        missing = "--cert" if cert is None else "--key"
+        raise UsageError(
+            f"{missing} is missing: a TLS client certificate requires both --cert and --key"
+        )
     import ssl  # which most commands do without
 
     tls = Tls(ca, cert, key)
@@ -57,15 +61,15 @@ def make_tls(ca: Path | None, cert: Path | None, key: Path | None) -> Tls | None
         try:
             context.load_verify_locations(ca)
         except (ssl.SSLError, ValueError):
-            raise UsageError(f"--ca {ca}: holds no certificate in PEM") from None
+            raise UsageError(f"--ca {ca}: the file contains no certificate in PEM format") from None
     if cert is not None and key is not None:
         try:
-            # An empty password: one is never asked for.
+            # An empty password prevents OpenSSL from prompting for one.
             context.load_cert_chain(cert, key, password=b"")
         except (ssl.SSLError, ValueError):
             raise UsageError(
-                f"--cert {cert} and --key {key}: are no certificate in PEM and its key, without a "
-                "password"
+                f"--cert {cert} and --key {key}: cannot load the client certificate. The files "
+                "must contain a PEM certificate and its private key, without a password"
             ) from None
     return tls
 
@@ -80,49 +84,54 @@ def _read(name: str, path: Path | None) -> bytes | None:
 
 
 def tls_problem(error: BaseException) -> str | None:
-    """Why TLS failed and what to look at, if an error of TLS is behind `error`; else None."""
+    """Return an explanation with a remedy if a TLS failure caused `error`, otherwise None."""
     import ssl
 
     for each in errors_behind(error):
         if isinstance(each, ssl.SSLEOFError):
-            return "it breaks TLS off; it may want another client's certificate (--cert, --key)"
+            return (
+                "the server closed the TLS connection; it may require a different client "
+                "certificate (--cert, --key)"
+            )
         if isinstance(each, ssl.SSLError) and each.reason:
-            return _problem_of(each)
+            return _explain_ssl_error(each)
     return None
 
 
 def errors_behind(error: BaseException) -> Iterator[BaseException]:
-    """An error, and all that it was made of by libraries that wrap one into another."""
-    left: list[object] = [error]
-    for each in left:  # which grows
+    """Yield `error` and every exception that it wraps, directly or indirectly."""
+    pending: list[object] = [error]
+    for each in pending:  # the list grows during the loop
         if isinstance(each, BaseException):
             yield each
-            behind = (*each.args, getattr(each, "reason", None), each.__cause__, each.__context__)
-            left += [other for other in behind if not any(other is known for known in left)]
+            wrapped = (*each.args, getattr(each, "reason", None), each.__cause__, each.__context__)
+            pending += [other for other in wrapped if not any(other is known for known in pending)]
 
 
-def _problem_of(error: ssl.SSLError) -> str:
+def _explain_ssl_error(error: ssl.SSLError) -> str:
     import ssl
 
     reason = error.reason.upper().replace(" ", "_")
     if isinstance(error, ssl.SSLCertVerificationError):
-        problem = f"its certificate does not pass: {error.verify_message.rstrip('.')}"
+        problem = (
+            f"the server's certificate failed verification: {error.verify_message.rstrip('.')}"
+        )
         is_signed = error.verify_code in _SIGNED
-        return problem if is_signed else f"{problem} (--ca is to hold who signed it)"
+        return problem if is_signed else f"{problem} (--ca must contain the CA that signed it)"
     if "ALERT_CERTIFICATE_REQUIRED" in reason:
-        return "it wants a client's certificate; give --cert and --key"
+        return "the server requires a client certificate; specify --cert and --key"
     if "ALERT" in reason:
         why = reason.partition("ALERT_")[2].replace("_", " ").lower()
-        return f"it refuses the client's certificate ({why}); check --cert and --key"
+        return f"the server rejected the client certificate ({why}); check --cert and --key"
     if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
-        return "it does not speak TLS; leave --ca, --cert, --key and https:// out"
-    return f"TLS fails ({reason.replace('_', ' ').lower()})"
+        return "the server does not use TLS; remove --ca, --cert, --key and https://"
+    return f"the TLS connection failed ({reason.replace('_', ' ').lower()})"
 
 
 def try_tls(
     host: str, port: int, tls: Tls | None, seconds: float, protocol: str = "h2"
 ) -> str | None:
-    """What is wrong with TLS towards a server, found out by trying; None if nothing is known."""
+    """Try a TLS connection to a server and return the TLS problem, or None if none is found."""
     import socket
     import ssl
 
@@ -135,7 +144,7 @@ def try_tls(
             socket.create_connection((host, port), seconds) as plain,
             context.wrap_socket(plain, server_hostname=host) as connection,
         ):
-            # What TLS 1.3 has to say of the client's certificate comes after its handshake.
+            # In TLS 1.3, the server rejects a client certificate only after the handshake.
             connection.settimeout(seconds / 4)
             with contextlib.suppress(TimeoutError):
                 connection.recv(1)

@@ -1,1 +1,1 @@
-"""The commands: one file each; reads options, calls the library, shows the result."""
+"""Implement the commands. Each one reads its options, calls the library and prints the result."""

@@ -26,17 +26,17 @@ if TYPE_CHECKING:
     from bkctl.bench.run import OwnStore
 
 HELP = """\
-Makes stores of short values, long values, cold ones of both, many versions, mixed lengths, small
-regions and raw keys, or takes the one of --db, and backs them up, full and incremental, with each
-codec and number of workers, several times. In the same rounds run the peers that are found: refscan
-(the same job in C++; $REFSCAN or on the PATH), ldb backup and tar with zstd of the whole directory.
-Shown are medians and spread, the memory of the largest process, and bkctl's speed over each peer's:
-by the run's own seconds, and whole (*), from the program's start to its end. Nothing is left but
-what --keep and --output ask for. As it is, this takes some minutes and a few hundred MB of
-temporary files.
+Generates test stores (short values, long values, cold variants of both, many versions, mixed
+lengths, small Regions and RawKV data), or uses the store in --db. It takes full and incremental
+backups of them several times, with each codec and number of workers. The same rounds run the
+baselines that are installed: refscan (the same job in C++; $REFSCAN or on the PATH), ldb backup,
+and tar with zstd of the entire directory. The output shows medians and spread, the memory of the
+largest process, and bkctl's speed relative to each baseline, both by the time that the run reports
+and (*) from process start to exit. No files remain except those of --keep and --output. With the
+defaults, this takes a few minutes and a few hundred MB of temporary files.
 
-A store of --db should not be written to meanwhile. It is only read; incremental backups are
-measured if --start-ts is given.
+The store in --db is only read, and should not be written to during the benchmark. Its incremental
+backups are measured if you specify --start-ts.
 
 \b
 Example:
@@ -46,7 +46,7 @@ Example:
   bkctl bench --output bench.json --chart bench.svg
 
 \b
-Exit codes: 0 measured; 1 failed; 2 bad option or unreadable input;
+Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input;
 129/130/143 interrupted.
 """
 STORES = ("short", "long", "cold", "cold-long", "versions", "mixed", "regions", "raw")
@@ -59,44 +59,88 @@ Stores = Annotated[
     options.option(
         "--store",
         metavar="KIND,...",
-        help="short, long, cold, cold-long, versions, mixed, regions, raw, own; default: own with "
-        "--db, else the others.",
+        help=(
+            "Kinds of test store to benchmark, separated by commas. Choices: short, long, "
+            "cold, cold-long, versions, mixed, regions, raw, own. Default: own (the store in "
+            "--db) with --db, otherwise all others."
+        ),
     ),
 ]
 Rows = Annotated[
     int,
-    options.option("--rows", metavar="N", min=16, help="Rows of short values; others have fewer."),
+    options.option(
+        "--rows",
+        metavar="N",
+        min=16,
+        help=(
+            "Number of rows in the test store with short values. The other test stores have fewer."
+        ),
+    ),
 ]
-Runs = Annotated[int, options.option("--runs", metavar="N", min=1, help="Rounds to run.")]
+Runs = Annotated[
+    int,
+    options.option(
+        "--runs", metavar="N", min=1, help="Number of times to repeat each measurement."
+    ),
+]
 Codec = Annotated[
-    str, options.option("--codec", metavar="CODEC,...", help="zstd, lz4, snappy, none; or all.")
+    str,
+    options.option(
+        "--codec",
+        metavar="CODEC,...",
+        help=(
+            "Compression algorithms to benchmark, separated by commas: zstd, lz4, snappy, none, "
+            "or all."
+        ),
+    ),
 ]
 JobCounts = Annotated[
-    str, options.option("--jobs", metavar="N,...", help="Numbers of worker processes.")
+    str,
+    options.option(
+        "--jobs",
+        metavar="N,...",
+        help="Numbers of worker processes to benchmark, separated by commas.",
+    ),
 ]
-Keep = Annotated[bool, options.option("--keep", help="Keep the stores that were made.")]
+Keep = Annotated[
+    bool, options.option("--keep", help="Keep the generated test stores after the benchmark.")
+]
 ResultsFile = Annotated[
-    Path | None, options.option("--output", metavar="FILE", help="Write the results as JSON here.")
+    Path | None,
+    options.option(
+        "--output", metavar="FILE", help="Write the benchmark results to this JSON file."
+    ),
 ]
 Earlier = Annotated[
     Path | None,
     options.option(
-        "--from", metavar="FILE", help="Measure nothing; show what an earlier --output holds."
+        "--from",
+        metavar="FILE",
+        help=(
+            "Show the results in this file from an earlier --output, instead of running the "
+            "benchmark."
+        ),
     ),
 ]
 Chart = Annotated[
-    Path | None, options.option("--chart", metavar="FILE", help="Write a chart as SVG here.")
+    Path | None,
+    options.option(
+        "--chart", metavar="FILE", help="Write a chart of the results to this SVG file."
+    ),
 ]
 PageFile = Annotated[
     Path | None,
     options.option(
-        "--page", metavar="FILE", help="Put the tables between the marks in this Markdown page."
+        "--page",
+        metavar="FILE",
+        help="Insert the result tables between the marker lines in this Markdown file.",
     ),
 ]
 
 
 Db = Annotated[
-    Path | None, options.option("--db", metavar="PATH", help="A store of your own to back up.")
+    Path | None,
+    options.option("--db", metavar="PATH", help="Benchmark backups of this existing TiKV store."),
 ]
 
 
@@ -120,7 +164,7 @@ def bench(
     progress: options.Progress = options.ProgressMode.AUTO,
     answer: Output,
 ) -> None:
-    """Measure, and show what was found."""
+    """Run the benchmark, or load earlier results, and print them."""
     from bkctl.bench.run import BenchRequest, run_bench
     from bkctl.bench.stores import KINDS
 
@@ -148,22 +192,26 @@ def bench(
 
 
 def _chosen(name: str, text: str | None, known: Sequence[str]) -> list[str]:
-    """The words of a list, each once; UsageError for one that is not known."""
+    """Parse a comma-separated list of choices, or raise UsageError for an unknown one."""
     words = [word.strip() for word in (text or "").split(",") if word.strip()]
     for word in words:
         if word not in known and word != _ALL:
-            raise UsageError(f"{name} {word}: choose of {', '.join(known)}, or all")
+            raise UsageError(
+                f"{name} {word}: unknown value; choose from {', '.join(known)}, or all"
+            )
     if _ALL in words:
         return [word for word in known if word != _OWN]
     if text is not None and not words:
-        raise UsageError(f"{name} names nothing; choose of {', '.join(known)}, or all")
+        raise UsageError(f"{name} is empty; choose from {', '.join(known)}, or all")
     return list(dict.fromkeys(words))
 
 
 def _job_counts(text: str) -> tuple[int, ...]:
     words = [word.strip() for word in text.split(",")]
     if not all(word.isdecimal() and 1 <= int(word[:9]) <= _MAX_JOBS for word in words):
-        raise UsageError(f"--jobs {text}: give numbers of workers, 1 to {_MAX_JOBS}, like 1,2")
+        raise UsageError(
+            f"--jobs {text}: specify numbers of workers from 1 to {_MAX_JOBS}, such as 1,2"
+        )
     return tuple(dict.fromkeys(map(int, words)))
 
 
@@ -189,11 +237,13 @@ def _watcher(mode: str) -> SilentWatcher:
 
 
 def _check_writable(path: Path | None) -> None:
-    """Find out now, and not when all is measured, that a file cannot be written."""
+    """Raise UsageError if an output file is not writable, before the benchmark starts."""
     if path is None:
         return
     if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
-        raise UsageError(f"{path}: cannot be written; name a file in a directory that is there")
+        raise UsageError(
+            f"{path}: cannot be written; specify a file in an existing, writable directory"
+        )
 
 
 _MAX_READ = 64 << 20
@@ -211,7 +261,10 @@ def _check_page(page: Path) -> None:
     from bkctl.bench.table import BEGIN, END, parts
 
     if parts(_read(page)) is None:
-        raise UsageError(f"{page}: the tables' place is not marked; add lines {BEGIN} and {END}")
+        raise UsageError(
+            f"{page}: the file has no markers for the result tables; add the lines {BEGIN} "
+            f"and {END}"
+        )
 
 
 def _load(path: Path) -> Findings:
@@ -219,9 +272,11 @@ def _load(path: Path) -> Findings:
     try:
         return parse_findings(json.loads(text))
     except ValueError:
-        raise UsageError(f"{path}: no JSON; give a file that --output wrote") from None
+        raise UsageError(
+            f"{path}: not valid JSON; specify a file that bkctl bench --output wrote"
+        ) from None
     except UsageError as e:
-        raise UsageError(f"{path}: {e}; give a file that --output wrote") from None
+        raise UsageError(f"{path}: {e}; specify a file that bkctl bench --output wrote") from None
 
 
 def _show(

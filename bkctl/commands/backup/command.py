@@ -17,50 +17,52 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
-With --start-ts 0, the default, it is a full one; with a later --start-ts an incremental one: what
-changed after it, deletes included. --incremental finds --start-ts itself: it is where the newest
-backup of this data in --storage ends; with none there, or one --full-every ago, a full backup is
-taken. Where garbage collection may have taken deletes, the store is compared with that backup:
-slower, and as exact; --pd with --gc-ttl 25h holds collection back from one night to the next. A
-backup is published in one step, and only if every range succeeds and all keys are covered
-(--allow-gaps publishes what there is, and says what is not). Of a store that is damaged,
---skip-damaged takes what can be read (docs/backups.md).
+The default (--start-ts 0) is a full backup. With a later --start-ts, bkctl takes an incremental
+backup of the changes after that time, including deletes. --incremental sets --start-ts to the end
+of the newest backup of the same data in --storage. It takes a full backup if none exists, or if the
+last full backup is older than --full-every. If GC may have removed deletes, bkctl compares the
+store with the base backup, which is slower but equally exact. To avoid that, --pd with --gc-ttl 25h
+keeps a service GC safe point from one nightly backup to the next.
 
-Where regions split, merged or moved since the region map was made, the backup is planned again, up
-to three times: a running store is pinned anew, and the map read again (--region-map pd asks --pd).
-What is contradicted then is read by the store's own records, where those prove that regions which
-it led have split or merged, and fails otherwise.
+A backup is finalized atomically, and only if every key range succeeds and all keys are covered.
+--allow-gaps finalizes it anyway and lists the uncovered keys. If a store is corrupt, --skip-damaged
+backs up the data that is still readable (docs/backups.md).
 
-Of a TiDB cluster, a full backup is laid out by table, so that br restore full, db and table take it
-(--no-schemas leaves that out). --filter takes some tables only.
+If Regions split, merged or moved after the Region map was created, bkctl plans again, up to three
+times: it takes a new snapshot of a running store and reloads the map (from --pd with --region-map
+pd). A range that still conflicts with the store is read using the store's own Region records, if
+they prove that Regions led by this store have split or merged. Otherwise the range fails.
+
+A full backup of a TiDB cluster is organized by table, so that br restore full, db and table can
+read it; --no-schemas turns this off. --filter backs up selected tables only.
 
 \b
 Example:
   bkctl backup --db /var/lib/tikv --storage local:///backups
-  bkctl backup --incremental --full-every 7d --end-ts -5m
-  bkctl backup --db '/mnt/tikv*' --storage local:///srv/last
+  bkctl backup --db /var/lib/tikv --storage /backups --incremental --full-every 7d
+  bkctl backup --db '/mnt/tikv*' --storage /backups   # an offline cluster
   bkctl backup --start-ts 440000000000500000 --end-ts 440000000001000000
   bkctl backup --db /var/lib/tikv --region-map none --raw --storage /backups
   bkctl backup --part --end-ts 2026-11-24T01:00:00Z --name night-1 --wait 30m
   bkctl backup --executor dask://scheduler:8786 --cluster cluster.toml
 
 \b
-Exit codes: 0 published; 1 failed; 2 bad option or unreadable input, nothing
-was started; 3 some ranges failed, nothing is published, what is finished is
-kept for --resume; 4 the same, all of them on locked keys; 6 another run backs
-up this store or holds the repository's lock, nothing was started; 7 published,
-but with regions of which fewer than a majority of voters were available
-(--allow-minority); 8 published, but without keys that the store has lost
-(--skip-damaged); 129/130/143 interrupted.
+Exit codes: 0 backup finalized; 1 failure; 2 invalid option or unreadable
+input, nothing was started; 3 some key ranges failed, the backup is not
+finalized, and finished ranges are kept for --resume; 4 like 3, but all ranges
+failed because of transaction locks; 6 another run is backing up this store or
+holds the repository lock, nothing was started; 7 finalized, but some Regions
+had no Raft quorum (--allow-minority); 8 finalized without the keys that a
+corrupt store has lost (--skip-damaged); 129/130/143 interrupted.
 """
 
 
 def backup(*, asked: BackupOptions) -> None:
-    """Take a backup and say what came of it."""
+    """Take a backup and report the result."""
     jobs, parts = bounded_jobs(asked.jobs), asked.parts
     watchers = Watchers("backup", asked.hooks, is_raw=asked.raw.raw)
     with (
-        watched(watchers, partial(_unbegun_report, asked, time.time())) as watch,
+        watched(watchers, partial(_early_failure_report, asked, time.time())) as watch,
         naming_region_map(asked.regions_from),
     ):
         from bkctl.backup.plan.damaged_store import check_salvage
@@ -78,7 +80,8 @@ def backup(*, asked: BackupOptions) -> None:
         if parts.part:
             if dask is not None:
                 raise UsageError(
-                    "--part takes the part of a store of this machine; leave --executor out"
+                    "--part backs up a store on this machine and cannot be used with --executor; "
+                    "remove --executor"
                 )
             run_part(request, parts.wait, reporting)
             return
@@ -86,17 +89,17 @@ def backup(*, asked: BackupOptions) -> None:
             run_backup(request, workers, reporting)
 
 
-def _unbegun_report(asked: BackupOptions, begun: float, error: BkctlError) -> Report:
-    """The report of a run whose options were no good."""
+def _early_failure_report(options: BackupOptions, started_at: float, error: BkctlError) -> Report:
+    """Return the report of a backup that failed before it started, such as on an invalid option."""
     from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(
-        name=asked.naming.name or "",
+        name=options.naming.name or "",
         status="cancelled" if isinstance(error, CancelledError) else "failed",
-        mode="raw" if asked.raw.raw else "txn",
-        start_ts=asked.window.start,
-        end_ts=asked.window.end_ts or 0,
-        seconds=round(time.time() - begun, 3),
+        mode="raw" if options.raw.raw else "txn",
+        start_ts=options.window.start,
+        end_ts=options.window.end_ts or 0,
+        seconds=round(time.time() - started_at, 3),
         errors=(RangeError(0, b"", b"", error.kind, str(error)),),
-        started_at=begun,
+        started_at=started_at,
     )

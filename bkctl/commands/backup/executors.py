@@ -1,4 +1,4 @@
-"""Who does the work of a backup: processes of this machine, or Dask workers of many."""
+"""Choose where a backup runs: in local processes, or on Dask workers on several machines."""
 
 from __future__ import annotations
 
@@ -23,15 +23,17 @@ _SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"}
 
 
 class Executors(OptionGroup, frozen=True):
-    """Who does the work"""
+    """Execution"""
 
     executor: Annotated[
         str,
         option(
             "--executor",
             metavar="local|dask://HOST:PORT",
-            help="Who does the work: this machine, or Dask workers where the stores are "
-            "(dask+tls:// for Dask's TLS). Needs --cluster.",
+            help=(
+                "Where to run the backup: on this machine, or on Dask workers on the stores' "
+                "machines. Dask requires --cluster. Use dask+tls:// to connect with TLS."
+            ),
         ),
     ] = "local"
     cluster: Annotated[
@@ -39,18 +41,25 @@ class Executors(OptionGroup, frozen=True):
         option(
             "--cluster",
             metavar="FILE",
-            help="TOML: which store is where on the Dask workers that have its resource store-ID.",
+            help=(
+                "TOML file that lists each store's ID and path, for --executor dask://. A "
+                "store is read by the Dask workers that have the resource store-ID."
+            ),
         ),
     ] = None
 
     def choice(self, **others: object) -> DaskChoice | None:
-        """Which Dask; None for this machine. UsageError for `others` that do not go with it.
+        """Return the Dask scheduler and stores to use, or None for a local backup.
 
-        Those are options by their names, with what was given for them.
+        `others` maps the names of options that conflict with Dask to their values. Raise UsageError
+        if Dask is selected and one of them is set.
         """
         if self.executor == "local":
             if self.cluster is not None:
-                raise UsageError("--cluster is for --executor dask://; leave it out, or give --db")
+                raise UsageError(
+                    "--cluster requires --executor dask://HOST:PORT. To back up local "
+                    "stores, remove --cluster and use --db"
+                )
             return None
         match = _DASK.fullmatch(self.executor)
         if match is None:
@@ -62,7 +71,7 @@ class Executors(OptionGroup, frozen=True):
             if given:
                 option_name = "--" + name.replace("_", "-")
                 raise UsageError(
-                    f"{option_name} cannot go with --executor dask://; {_INSTEAD[name]}"
+                    f"{option_name} cannot be used with --executor dask://; {_INSTEAD[name]}"
                 )
         from bkctl.backup.dask.cluster_file import read_cluster
 
@@ -72,35 +81,38 @@ class Executors(OptionGroup, frozen=True):
 
 
 class DaskChoice(Struct, frozen=True):
-    """A Dask scheduler's address, as Dask has it, and the stores that its workers can read."""
+    """The address of a Dask scheduler, in Dask's format, and the stores its workers can read."""
 
     address: str
     stores: tuple[ClusterStore, ...]
 
     @property
     def paths(self) -> list[Path]:
-        """Where the stores usually are, in their order."""
+        """The default path of each store, in the order of `stores`."""
         return [store.path for store in self.stores]
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether what is sent there can be read on its way."""
+        """Whether the connection to the scheduler uses TLS."""
         return self.address.startswith("tls://")
 
 
 _INSTEAD = {
-    "db": "name the stores in the file of --cluster",
-    "wal_dir": "write wal-dir in the file of --cluster",
-    "raft_dir": "write raft-dir in the file of --cluster",
-    "jobs": "start Dask workers with that many: --resources store-4=2",
-    "store_id": "the stores' own ids are those of the file of --cluster",
+    "db": "list the stores in the --cluster file",
+    "wal_dir": "set wal-dir in the --cluster file",
+    "raft_dir": "set raft-dir in the --cluster file",
+    "jobs": "set the number of jobs when you start each Dask worker: --resources store-4=2",
+    "store_id": "the store IDs come from the --cluster file",
 }
 
 
 def executor_for(
     choice: DaskChoice | None, request: BackupRequest, jobs: int
 ) -> AbstractContextManager[Executor]:
-    """The executor; UsageError where it cannot be had, or must not be told a secret."""
+    """Return the local or Dask executor as a context manager.
+
+    Raise UsageError if Dask is unavailable, or if secrets would be sent to it unencrypted.
+    """
     if choice is None:
         from bkctl.backup.dispatch.local_executor import backup_workers
 
@@ -113,12 +125,13 @@ def executor_for(
 
 
 def _refuse_secrets(request: BackupRequest) -> None:
-    """Raise UsageError for secrets that anyone on the network could read."""
+    """Raise UsageError if the request contains storage credentials or an encryption key."""
     found = [name for name, _ in request.storage.options if name in _SECRET_OPTIONS]
     if request.cipher is not None:
-        found.append("the key of --crypter.method")
+        found.append("the backup encryption key")
     if found:
         raise UsageError(
-            f"{found[0]} would go to the Dask workers in clear; use dask+tls:// with Dask's TLS, "
-            "or have it in the workers' environment"
+            f"{found[0]} would be sent to the Dask workers unencrypted; use --executor "
+            "dask+tls://HOST:PORT. Storage credentials can also be set in the workers' "
+            "environment instead of the URL"
         )

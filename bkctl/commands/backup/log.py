@@ -1,4 +1,4 @@
-"""Log lines at the end of a backup: what its summary has no room for."""
+"""Log the warnings and errors of a finished backup that its summary does not show."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 _NAME_HINT = (
-    "this damage only shows where records are read; with a --name that ends in -partial, keys that "
-    "fail so are left out, too"
+    "this corruption was found only while reading records. To skip the affected keys too, use a "
+    "--name that ends in -partial"
 )
 _SALVAGE_HINT = (
-    "of a damaged store, --skip-damaged takes what can be read (docs/backups.md); another replica "
-    "has all of it"
+    "the store is corrupt. Back up another replica to get all data, or use --skip-damaged to "
+    "back up the readable data (docs/backups.md)"
 )
 _EMPTY = (
-    "the backup is empty: the store has no transactional data as of --end-ts; if it holds raw "
-    "pairs, add --raw"
+    "the backup is empty: the store has no transactional data as of --end-ts; if it holds RawKV "
+    "data, add --raw"
 )
 _MAX_SHOWN = 20
 _MAX_REASONS = 3
 
 
 def log_ending(report: Report, *, salvages: bool = False) -> None:
-    """Say what a summary has no room for: what is wrong, and all of it in a log for machines.
+    """Log a backup's notes, warnings and errors, and its complete report in the JSON log.
 
-    `salvages` is whether damage was to be passed over.
+    `salvages` says whether --skip-damaged was specified.
     """
     from bkctl.ui.progress.json_progress import log_report
 
@@ -54,9 +54,8 @@ def log_ending(report: Report, *, salvages: bool = False) -> None:
     if report.minority:
         count = len(report.minority)
         message = (
-            f"of {count:,} {'region' if count == 1 else 'regions'} fewer than a majority of voters "
-            "were available: what they lack of acknowledged writes, nobody knows; see minority in "
-            "report.json"
+            f"{count:,} {'Region' if count == 1 else 'Regions'} had no Raft quorum (a majority of "
+            "voters), so acknowledged writes may be missing; see minority in report.json"
         )
         log.warning("minority", message, regions=count)
     log_errors(report.errors)
@@ -66,7 +65,7 @@ def log_ending(report: Report, *, salvages: bool = False) -> None:
 
 
 def log_errors(errors: Sequence[RangeError]) -> None:
-    """Say why ranges failed: for people each reason once, for machines each range."""
+    """Log why key ranges failed: once per reason in text logs, once per range in JSON logs."""
     groups: dict[object, list[RangeError]] = {}
     for number, error in enumerate(errors):
         reason = number if log.is_json() else (error.kind, error.message)
@@ -96,13 +95,16 @@ def _regions(errors: Sequence[RangeError]) -> str:
 
 
 def log_resumable(report: Report) -> None:
-    """Tell people how a backup that is not published can go on, where some of it is finished."""
+    """Suggest --resume in the text log if an unfinalized backup has finished ranges."""
     if not report.is_published and report.ranges.done and not log.is_json():
-        log.info("notice", "what is finished is kept: the same command with --resume goes on")
+        log.info(
+            "notice",
+            "the finished ranges are kept; to continue, run the same command with --resume",
+        )
 
 
 def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) -> None:
-    """Find out the names of tables by what a backup has, unfinished as it may be."""
+    """Load table names from a backup, even an unfinished one, to show keys by table name."""
     if report.is_published:
         know_tables(storage, report.name, cipher)
         return
@@ -112,7 +114,7 @@ def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) 
     from bkctl.storage.url import open_storage
     from bkctl.tidb.schema.table_names import TableNames
 
-    # Without names, errors say no less.
+    # Table names are optional: without them, errors show table IDs.
     with contextlib.suppress(BkctlError), open_storage(storage) as opened:
         records = read_checkpoints(opened, report.name)
         files = [file for record in records for file in record.files]
@@ -120,23 +122,23 @@ def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) 
 
 
 def _log_replicas(report: Report) -> None:
-    """Say of how many regions nobody knows that this store has all that was acknowledged."""
-    open_ones = [each for each in report.replicas if each.replica != "complete"]
-    if not open_ones:
+    """Warn about Regions whose replica on this store may be missing acknowledged writes."""
+    unconfirmed = [each for each in report.replicas if each.replica != "complete"]
+    if not unconfirmed:
         return
-    behind = sum(each.replica == "behind" for each in open_ones)
-    above = sum(each.above for each in open_ones)
+    behind = sum(each.replica == "behind" for each in unconfirmed)
+    above = sum(each.above for each in unconfirmed)
     message = (
-        f"whether this store has all that was acknowledged is not known of "
-        f"{format_count(len(open_ones) - behind, 'region')} of {len(report.replicas):,}: others "
-        "have a say in what is committed"
+        "cannot confirm that this store has all acknowledged writes for "
+        f"{format_count(len(unconfirmed) - behind, 'Region')} of {len(report.replicas):,}, because "
+        "commits also depend on other replicas"
     )
     if behind:
-        message += f"; {format_count(behind, 'region')} is known to lack something"
+        message += f"; writes are known to be missing in {format_count(behind, 'Region')}"
     if above:
-        lie = "lies" if above == 1 else "lie"
-        message += f"; {format_count(above, 'entry', 'entries')} {lie} above what was applied"
-    log.warning("replicas", f"{message}; see report.json", regions=len(open_ones))
+        entries = format_count(above, "Raft log entry", "Raft log entries")
+        message += f"; {entries} {'was' if above == 1 else 'were'} not applied"
+    log.warning("replicas", f"{message}; see report.json", regions=len(unconfirmed))
 
 
 def _log_lost(report: Report) -> None:
@@ -147,7 +149,10 @@ def _log_lost(report: Report) -> None:
     shown = "; ".join(reasons[:_MAX_REASONS])
     if len(reasons) > _MAX_REASONS:
         shown += f"; and {len(reasons) - _MAX_REASONS:,} more"
-    message = f"without keys {keys}, which the store has lost: {shown}; all are in report.json"
+    message = (
+        f"the backup omits keys {keys}, which the store has lost: {shown}; report.json lists "
+        "all of them"
+    )
     log.warning("lost", message, ranges=len(keys.ranges))
 
 
@@ -157,10 +162,12 @@ def _log_uncovered(report: Report) -> None:
     keys = KeySet.of(each.keys for each in report.uncovered)
     reasons = "; ".join(dict.fromkeys(each.reason for each in report.uncovered))
     if report.is_published:
-        message = f"published without keys {keys} ({reasons}), as --allow-gaps lets it"
+        message = (
+            f"the backup was finalized without keys {keys} ({reasons}), because of --allow-gaps"
+        )
     else:
         message = (
-            f"keys {keys} would not be in the backup ({reasons}); fetch the region map again, back "
-            "up the stores that lead them, or take what there is with --allow-gaps"
+            f"keys {keys} would not be in the backup ({reasons}); fetch the Region map again, "
+            "back up the stores that lead those Regions, or accept the gaps with --allow-gaps"
         )
     log.warning("gaps", message, gaps=len(keys.ranges))

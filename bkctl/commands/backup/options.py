@@ -1,4 +1,4 @@
-"""All options of `bkctl backup`, and the request that they come to."""
+"""Declare the options of `bkctl backup`, and build a `BackupRequest` from them."""
 
 from __future__ import annotations
 
@@ -44,65 +44,83 @@ class Following(OptionGroup, frozen=True):
 
     incremental: Annotated[
         bool,
-        option("--incremental", help="Take what changed since the newest backup in --storage."),
+        option(
+            "--incremental", help="Back up only the changes since the newest backup in --storage."
+        ),
     ] = False
     full_every: Annotated[
         str | None,
         option(
             "--full-every",
             metavar="SPAN",
-            help="With --incremental: a full one once the last is that old, like 7d.",
+            help=(
+                "With --incremental, take a full backup if the last one is older than this, "
+                "such as 7d."
+            ),
         ),
     ] = None
     read_all: ReadAll = False
 
 
 class Locks(OptionGroup, frozen=True):
-    """Locks of transactions"""
+    """Transaction locks"""
 
     resolve_locks: Annotated[
         bool | None,
         option(
             "--resolve-locks/--no-resolve-locks",
-            help="Resolve locks by how their transactions ended, where this store knows it; "
-            "with --pd the cluster ends those that their clients left. Default: of stores that no "
-            "process uses, without --pd.",
+            help=(
+                "Resolve transaction locks by looking up each transaction's status in the "
+                "store. With --pd, the cluster resolves abandoned transactions. Default: on "
+                "if TiKV is stopped and --pd is not set."
+            ),
         ),
     ] = None
     wait_locks: Annotated[
         str | None,
         option(
-            "--wait-locks", metavar="SPAN", help="Try locked ranges again for that long, like 30s."
+            "--wait-locks",
+            metavar="SPAN",
+            help="How long to retry key ranges that contain transaction locks, such as 30s.",
         ),
     ] = None
 
 
 class Naming(OptionGroup, frozen=True):
-    """The backup"""
+    """Backup name and resuming"""
 
     name: Annotated[
         str | None,
-        option("--name", metavar="NAME", help="The backup's name; default: time and kind."),
+        option(
+            "--name",
+            metavar="NAME",
+            help="Name of the new backup. Default: its time and type (full or incremental).",
+        ),
     ] = None
     resume: Annotated[
         bool,
         option(
             "--resume",
-            help="Continue an unfinished backup: of that --name, or --end-ts, or the last one "
-            "begun.",
+            help=(
+                "Resume an interrupted backup. It is selected by --name or --end-ts; the "
+                "default is the one started last."
+            ),
         ),
     ] = False
 
 
 class Parts(OptionGroup, frozen=True):
-    """Parts on several machines"""
+    """Per-store backups on several machines"""
 
     part: Annotated[
         bool,
         option(
             "--part",
-            help="Take this store's part of a backup that the machines of other stores take parts "
-            "of, too; bkctl seal publishes it. All give the same --name, --end-ts and options.",
+            help=(
+                "Back up only this machine's store, as part of a cluster backup that bkctl "
+                "seal finalizes. Use the same --name, --end-ts and other options on every "
+                "machine."
+            ),
         ),
     ] = False
     wait: Annotated[
@@ -110,15 +128,18 @@ class Parts(OptionGroup, frozen=True):
         option(
             "--wait",
             metavar="SPAN",
-            help="With --part: wait that long, like 30m, for the parts that this one depends on.",
+            help=(
+                "With --part, how long to wait for the other stores' backups that this one "
+                "depends on, such as 30m."
+            ),
         ),
     ] = None
 
     def check(self, window: Window) -> None:
-        """Raise UsageError where a part has no fixed end, or --wait no part."""
+        """Raise UsageError for --part without an absolute --end-ts, or --wait without --part."""
         if not self.part:
             if self.wait is not None:
-                raise UsageError("--wait is for --part; add that, or leave --wait out")
+                raise UsageError("--wait requires --part; add --part, or remove --wait")
             return
         if window.ends_by_clock:
             raise UsageError(
@@ -132,28 +153,38 @@ Pd = Annotated[
     option(
         "--pd",
         metavar="URL",
-        help="Ask this PD for the GC safe point, for the id of --keyspace NAME, with --region-map "
-        "pd for the regions, and for --resolve-locks; several, with commas, are asked in turn.",
+        help=(
+            "PD address, used to get the GC safe point. Also used for --keyspace NAME, "
+            "--region-map pd and --resolve-locks. Several comma-separated addresses are "
+            "tried in order."
+        ),
     ),
 ]
 Schemas = Annotated[
     bool | None,
     option(
         "--schemas/--no-schemas",
-        help="Tell br what tables of TiDB there are, for br restore full, db and table; default: "
-        "where there are any.",
+        help=(
+            "Include TiDB table schemas in the backup metadata, as br restore full, db and "
+            "table require. Default: on if the store has TiDB tables."
+        ),
     ),
 ]
 SkipDamaged = Annotated[
     bool,
     option(
         "--skip-damaged",
-        help="Take what can be read of a damaged store, and say which keys cannot.",
+        help=("Back up the readable data of a corrupt store, and list the unreadable key ranges."),
     ),
 ]
 BatchSize = Annotated[
     int | None,
-    option("--batch-size", metavar="N", min=1, help="Ranges a worker takes at a time."),
+    option(
+        "--batch-size",
+        metavar="N",
+        min=1,
+        help="Number of key ranges assigned to a worker at a time.",
+    ),
 ]
 
 
@@ -194,16 +225,16 @@ class BackupOptions(OptionGroup, frozen=True):
 
     @property
     def regions_from(self) -> str:
-        """What --region-map says, or its default."""
+        """The value of --region-map, or its default, `store`."""
         return self.region_map or "store"
 
     @property
     def paths(self) -> list[str]:
-        """What was given as --db, and behind it."""
+        """The store paths from --db and from the positional arguments."""
         return [*(self.db or ()), *(self.more or ())]
 
     def dask(self) -> DaskChoice | None:
-        """Which Dask does the work; None for this machine. Raises UsageError."""
+        """Return the Dask settings, or None for a local backup. Raise UsageError on conflicts."""
         return self.executors.choice(
             db=self.paths,
             wal_dir=self.access.wal_dir,
@@ -213,7 +244,9 @@ class BackupOptions(OptionGroup, frozen=True):
         )
 
     def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
-        """What is asked for, of stores that `dask` has if there is one; raises UsageError."""
+        """Build the backup request, with the stores of `dask` if set. Raise
+        UsageError if invalid.
+        """
         from bkctl.backup.dispatch.lock_retry import Timeout
         from bkctl.backup.dispatch.resolve_locks import LivingCluster
         from bkctl.backup.model.request import BackupRequest
@@ -226,7 +259,7 @@ class BackupOptions(OptionGroup, frozen=True):
         first_key, last_key = (
             keys.window_of(pd, tls, is_raw=raw.raw) if read_window is None else (b"", b"")
         )
-        living = None if pd is None else LivingCluster(pd, tls)
+        cluster = None if pd is None else LivingCluster(pd, tls)
         is_asked_more = keys.has_name or self.regions_from == "pd" or bool(self.locks.resolve_locks)
         return BackupRequest(
             source=stores[0],
@@ -248,12 +281,12 @@ class BackupOptions(OptionGroup, frozen=True):
             resume_newest=self.naming.resume and window.ends_by_clock,
             incremental=self.following.incremental,
             full_every=_seconds("--full-every", self.following.full_every),
-            gc_safe_point=self.collection.safe_point(living, is_asked_more=is_asked_more),
-            gc_hold=self.collection.hold(living),
+            gc_safe_point=self.collection.safe_point(cluster, is_asked_more=is_asked_more),
+            gc_hold=self.collection.hold(cluster),
             wait_locks=None if waits is None else Timeout(waits),
             wait_lock=self.wait_lock or 0,
             resolve_locks=self._resolves_locks(stores, dask),
-            cluster=living,
+            cluster=cluster,
             cipher=self.encryption.cipher(),
             read_all=self.following.read_all,
             schemas=self.schemas,
@@ -278,7 +311,10 @@ class BackupOptions(OptionGroup, frozen=True):
         return stores
 
     def _resolves_locks(self, stores: list[SourceOptions], dask: DaskChoice | None) -> bool:
-        """As it was asked for, or else of stores that nobody uses: nobody else will."""
+        """Return whether to resolve transaction locks.
+
+        The default is to do so only for stopped stores, whose locks no TiKV process will resolve.
+        """
         from bkctl.store.datadir.layout import is_in_use
 
         if self.locks.resolve_locks is not None:

@@ -1,4 +1,4 @@
-"""`bkctl ranges`: plans and shows what a backup would read; the dry run."""
+"""`bkctl ranges`: shows the key ranges that a backup would read, as a dry run."""
 
 from __future__ import annotations
 
@@ -52,15 +52,19 @@ if TYPE_CHECKING:
     Choose = Callable[[SchemaReader], KeySet]
 
 HELP = """\
-Shown are the ranges in key order, the regions left out and why, and keys that no region covers.
-With --db, ranges that the store's own records contradict are told: a backup would fail them.
-With --db given more than once, the stores are one cluster: each region is read from the store whose
-raft log is the newest, and why is shown.
-With --db and --start-ts, ranges in which nothing was committed since are left out.
-Where the store has TiDB's schemas, keys of tables are shown by their names, and --filter takes only
-tables that fit, and what a backup of them needs besides.
-With --region-map FILE no store is needed: without --db, --store-id says whose regions to take, and
-without that all are.
+Shows the key ranges in order, the skipped Regions with the reason, and keys that no Region covers.
+Apart from TiDB's table schemas, no data is read.
+
+With --db, it also reports ranges that conflict with the store's own Region records; these would
+fail in a backup. If --db is repeated, the stores are read as one cluster: each Region comes from
+the store with the newest Raft log, and the reason is shown. With --db and --start-ts, ranges
+without later commits are omitted.
+
+If the store has TiDB's table schemas, keys are shown with table names, and --filter selects the
+matching tables plus the other keys that a backup of them needs.
+
+With --region-map FILE, no store is needed. Without --db, --store-id selects one store's Regions;
+the default is all Regions.
 
 \b
 Example:
@@ -68,7 +72,7 @@ Example:
   bkctl ranges --region-map regions.json --store-id 4 --csv
 
 \b
-Exit codes: 0 planned; 1 failed; 2 bad option or unreadable input;
+Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input;
 129/130/143 interrupted.
 """
 _MAX_SHOWN = 20
@@ -85,7 +89,9 @@ _COLUMNS = (
 Pd = Annotated[
     str | None,
     option(
-        "--pd", metavar="URL", help="Ask this PD for the keyspace's id, and for --region-map pd."
+        "--pd",
+        metavar="URL",
+        help="PD address, used for --region-map pd and to look up a --keyspace name.",
     ),
 ]
 
@@ -104,12 +110,14 @@ def ranges(
     access: SourceAccess,
     raw: RawOfVersion,
     read_all: ReadAll = False,
-    csv: Annotated[bool, typer.Option("--csv", help="Print the ranges as CSV on stdout.")] = False,
+    csv: Annotated[
+        bool, typer.Option("--csv", help="Print the key ranges as CSV on stdout.")
+    ] = False,
     output: Output,
 ) -> None:
     """Plan a backup and show it."""
     if output.json and csv:
-        raise UsageError("--json and --csv exclude each other; choose one")
+        raise UsageError("--json and --csv cannot be used together; specify only one")
     db = [*(db or ()), *(more or ())]
     choice = region_map or ("store" if db else required("--region-map", region_map))
     scope = Scope(window.end, window.start, is_raw=raw.raw, family=raw.family())
@@ -117,9 +125,12 @@ def ranges(
     if len(opening) > 1:
         check_region_map(choice)
     secured = tls.make()
-    choose = _choice_of(table_filter(tables), keys.window_reader(is_raw=raw.raw))
+    choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
-        raise UsageError("names of tables go by the schemas in a store of TiDB; give it with --db")
+        raise UsageError(
+            "table names require the table schemas in a TiDB store; specify the store with "
+            "--db, without --raw"
+        )
     if not keys.named:
         start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
         scope = structs.replace(scope, start_key=start_key, end_key=end_key)
@@ -144,7 +155,7 @@ def ranges(
 def _opened(
     opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
 ) -> Iterator[Opened | None]:
-    """The stores, if any are given, refused for the reasons a backup would refuse them."""
+    """Open the stores with the same checks as a backup, or yield None if there are none."""
     if not opening:
         yield None
         return
@@ -164,8 +175,9 @@ def _opened(
 
 
 class _Shown(Struct, frozen=True):
-    """What is shown: a plan, the ranges of it that the stores are not to be read for, and where
-    the regions stand; `chosen` are the stores' ids and why, by region, if they were chosen.
+    """A backup plan to print, with the ranges that the stores reject and each replica's status.
+
+    If replicas were selected among stores, `chosen` maps Region ID to the store ID and the reason.
     """
 
     plan: Plan
@@ -209,8 +221,8 @@ def _make_plan(
     )
 
 
-def _choice_of(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
-    """What finds the keys that are asked for by the names of tables; None if none are."""
+def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
+    """Return a function that finds the keys selected by table names, or None if none are used."""
     if wanted is None and read_window is None:
         return None
 
@@ -229,7 +241,7 @@ def _choice_of(wanted: TableFilter | None, read_window: WindowReader | None) -> 
 def _with_tables(
     shown: _Shown, stores: Stores, end_ts: int, choose: Choose | None, work_dir: Path | None
 ) -> _Shown:
-    """Have keys shown by the names of tables; the plan is only of those that are chosen."""
+    """Load table names for display, and limit the plan to the keys that `choose` selects."""
     from bkctl.backup.plan.build_plan import may_have_schemas_in
 
     if choose is None and not may_have_schemas_in(stores):
@@ -251,7 +263,7 @@ def _with_tables(
     except BkctlError as e:
         if choose is not None:
             raise
-        log.detail("no_names", f"tables are shown by their numbers: {e}")
+        log.detail("no_names", f"cannot read table names, so table IDs are shown instead: {e}")
         return shown
     return structs.replace(shown, plan=limited_to(shown.plan, keys, shown.plain))
 
@@ -272,14 +284,14 @@ def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
     else:
         page = output.Page.of_stdout()
         tables.print_plan(page, shown.plan, shown.plain, shown.chosen)
-        page.line(f"window: {_in_words(scope)}")
+        page.line(f"window: {_describe_scope(scope)}")
         if shown.replica_statuses:
             page.line(tables.replicas_in_short(shown.replica_statuses))
 
 
-def _in_words(scope: Scope) -> str:
+def _describe_scope(scope: Scope) -> str:
     if scope.is_raw:
-        return f"raw keys of column family {scope.family}"
+        return f"RawKV data in column family {scope.family}"
     until = f"{scope.end_ts} ({format_ts(scope.end_ts)})"
     if scope.start_ts == 0:
         return f"full, as of {until}"
@@ -287,7 +299,7 @@ def _in_words(scope: Scope) -> str:
 
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
-    """The lists of the JSON document, entries made as they are printed."""
+    """Yield the named lists of the JSON output. Their rows are generated lazily."""
     from bkctl.ui.reports.plans import raw_gaps
 
     plan = shown.plan
@@ -307,7 +319,7 @@ def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
 def _with_bytes(
     rows: Iterator[tuple[int | str | None, ...]],
 ) -> Iterator[tuple[int | str | None, ...]]:
-    """Rows with the size in bytes behind them, as all other sizes are; PD's is in MiB."""
+    """Append each row's approximate size in bytes, converted from PD's value in MiB."""
     place = _COLUMNS.index("approximate_size")
     for row in rows:
         size = row[place]
@@ -332,14 +344,14 @@ def _rows(shown: _Shown) -> Iterator[tuple[int | str | None, ...]]:
     from bkctl.regions.plan import with_raw_keys
 
     chosen = shown.chosen
-    told: tuple[int | str | None, ...] = ()
+    selection: tuple[int | str | None, ...] = ()
     raw_key, text = b"", ""
     for entry, raw_start_key, raw_end_key in with_raw_keys(shown.plan.ranges):
         start = text if raw_start_key is raw_key else raw_start_key.hex().upper()
         raw_key, text = raw_end_key, raw_end_key.hex().upper()
         region = entry.region
         if chosen is not None:
-            told = chosen.get(region.id, (None, None))
+            selection = chosen.get(region.id, (None, None))
         yield (
             region.id,
             region.epoch.version,
@@ -347,5 +359,5 @@ def _rows(shown: _Shown) -> Iterator[tuple[int | str | None, ...]]:
             text,
             region.approximate_size,
             region.approximate_keys,
-            *told,
+            *selection,
         )

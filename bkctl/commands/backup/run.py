@@ -1,4 +1,4 @@
-"""Runs the request of `bkctl backup`, or a store's part of it, and says what came of it."""
+"""Run a backup or a per-store backup (--part), and report the result."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
 
 
 class Reporting(Struct, frozen=True):
-    """Who is told of a run, and how; `asked_jobs` is --jobs, if it was given."""
+    """The settings for reporting a run's progress and result. `asked_jobs` is --jobs, if set."""
 
     watch: Watch
     progress: ProgressMode
@@ -43,7 +43,7 @@ class Reporting(Struct, frozen=True):
 
 
 def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting) -> None:
-    """Take a backup and say what came of it."""
+    """Take a backup, print its report, and exit with a nonzero code if it is incomplete."""
     with _running("backup", request, reporting) as (listener, stop):
         report = take_backup(request, listener, stop.is_asked, executor, notify)
         reporting.watch.report = report
@@ -63,11 +63,14 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
-    """Take a store's part and say what came of it, and what is left to others."""
+    """Take a per-store backup, and report its result and the work left to other stores."""
     from bkctl.backup.parts.part import take_part
 
     if request.read_window is not None:
-        raise UsageError("--part knows no names of tables; write keys as t100_r500")
+        raise UsageError(
+            "--part does not support table names in keys; write them with table IDs, such as "
+            "t100_r500"
+        )
     timeout = None if wait is None else Timeout(duration("--wait", wait))
     with _running("part of a backup", request, reporting) as (listener, stop):
         outcome = take_part(request, listener, stop.is_asked, notify, timeout)
@@ -81,20 +84,26 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
     log_ending(report)
     _end_if_unfinished(report, stop)
     if wait is not None and not outcome.is_elected:
-        log.warning("wait", "--wait is over, and what is left of this store depends on others")
+        log.warning(
+            "wait",
+            (
+                "--wait timed out: the remaining ranges of this store depend on the backups of "
+                "other stores"
+            ),
+        )
         raise typer.Exit(_RANGES_FAILED)
 
 
 @contextlib.contextmanager
 def _running(
-    what: str, request: BackupRequest, reporting: Reporting
+    operation: str, request: BackupRequest, reporting: Reporting
 ) -> Iterator[tuple[Listener, Stop]]:
-    """A run that signals can stop; one that fails has a report, too."""
-    watch, begun = reporting.watch, time.time()
-    watch.failed = lambda error: failed_report(request, error, begun)
+    """Yield a progress listener and a signal flag for a run, and report the run if it fails."""
+    watch, started_at = reporting.watch, time.time()
+    watch.failed = lambda error: failed_report(request, error, started_at)
     log.detail(
         "starting",
-        f"{what} to {request.storage}",
+        f"{operation} to {request.storage}",
         db=" ".join(str(each.path) for each in (request.source, *request.others)),
         storage=str(request.storage),
         start_ts=request.scope.start_ts,
@@ -108,9 +117,9 @@ def _running(
             progress = make_listener(reporting.progress.value, says_why=False)
             yield telling_jobs(watch.listener(progress), reporting.asked_jobs), stop
         except BkctlError as e:
-            # What gives up below knows of no signal's number.
+            # The code that raised CancelledError does not know the signal number.
             error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e
-            watch.report = failed_report(request, error, begun)
+            watch.report = failed_report(request, error, started_at)
             if reporting.as_json:
                 print_json(watch.report.to_json_dict())
             raise error from None
@@ -143,18 +152,23 @@ def _print_summary(report: Report) -> None:
     print_figures(page, report)
     if report.decided_locks:
         count = format_count(len(report.decided_locks), "lock")
-        page.line(f"  locks   {count} decided by their transactions, listed in report.json")
+        page.line(f"  locks   {count} resolved by transaction status, listed in report.json")
         if presumed := sum(lock.is_presumed for lock in report.decided_locks):
             count = format_count(presumed, "lock")
-            page.line(f"          {count} of transactions that nobody can end any more")
+            page.line(f"          {count} of abandoned transactions, which can no longer commit")
 
 
 def _print_part_summary(report: Report) -> None:
 
     page, counts = Page.of_stdout(), report.ranges
-    state = "part taken" if report.status == "ok" else f"part {report.status}"
-    page.line(f"{page.bold(report.name)}: {state} of store {report.store_id}, not sealed yet")
+    state = "finished" if report.status == "ok" else report.status
+    page.line(
+        f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, "
+        "not sealed yet"
+    )
     page.line(f"  where   {report.storage}")
     page.line(_window_line(report))
-    page.line(f"  ranges  {counts.done} of {counts.total} of its own done, {counts.failed} failed")
+    page.line(
+        f"  ranges  {counts.done} of this store's {counts.total} done, {counts.failed} failed"
+    )
     print_figures(page, report)

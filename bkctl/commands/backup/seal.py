@@ -1,4 +1,4 @@
-"""`bkctl seal`: publishes a backup whose parts were taken on several machines."""
+"""`bkctl seal`: finalizes a backup whose per-store backups were taken on several machines."""
 
 from __future__ import annotations
 
@@ -25,29 +25,34 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
 
 HELP = """\
-Its parts were taken by bkctl backup --part on the stores' machines. All must be of one cluster,
-one window and one set of options; of each region the replica counts that an election among the
-recorded states chooses, and its store must have done the region's ranges as of that state; files
-are checked by their hashes. What is missing is said store by store, with what to run where, and
-nothing is published then. May be repeated.
+First run bkctl backup --part on each store's machine. All per-store backups must have the same
+cluster, time range and options. For each Region, seal selects a replica from the recorded Raft
+states, and checks that its store backed up the Region in that state. Files are verified by their
+hashes. If anything is missing, the backup is not finalized, and seal prints the command to run for
+each affected store. It is safe to run seal again.
 
 \b
 Example:
   bkctl backup --part --db /var/lib/tikv --region-map store --storage s3://b/x \\
       --name nightly-1 --end-ts 2026-11-24T01:00:00Z --wait 30m   # on each machine
-  bkctl seal nightly-1 --storage s3://b/x                         # on any one, after that
+  bkctl seal nightly-1 --storage s3://b/x                         # then on any machine
 
 \b
-Exit codes: 0 published; 1 failed; 2 no such backup, bad option; 3 something
-is missing, nothing is published; 4 the same, all of it on locked keys; 6 a
-part or another run is at work there; 7 published, but of some regions fewer
-than a majority of voters were available (--allow-minority of the parts);
+Exit codes: 0 backup finalized; 1 failure; 2 no such backup, or invalid option;
+3 data is missing, and the backup is not finalized; 4 like 3, but only because
+of transaction locks; 6 a per-store backup or another run is still in progress;
+7 finalized, but some Regions had no Raft quorum (backup --allow-minority);
 129/130/143 interrupted.
 """
 
 _MINORITY = 7
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The backup, as its parts name it.")]
+Name = Annotated[
+    str,
+    typer.Argument(
+        metavar="NAME", help="Name of the backup, as passed to bkctl backup --part --name."
+    ),
+]
 
 
 def seal(
@@ -60,7 +65,7 @@ def seal(
     group_readable: GroupReadable = False,
     output: Output,
 ) -> None:
-    """Seal a backup and say what came of it."""
+    """Finalize a backup from its per-store backups, and report the result."""
     watchers = Watchers("backup", hooks)
     with watched(watchers, partial(_failed, name, time.time())) as watch:
         from bkctl.backup.parts.seal import seal as seal_parts
@@ -74,12 +79,12 @@ def seal(
                 wait_lock=wait_lock or 0,
             )
         watch.report = outcome.report
-        _tell(outcome, as_json=output.json)
+        _report_outcome(outcome, as_json=output.json)
         if code := _exit_code(outcome.report):
             raise typer.Exit(code)
 
 
-def _failed(name: str, begun: float, error: BkctlError) -> Report:
+def _failed(name: str, started_at: float, error: BkctlError) -> Report:
     from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(
@@ -88,9 +93,9 @@ def _failed(name: str, begun: float, error: BkctlError) -> Report:
         mode="txn",
         start_ts=0,
         end_ts=0,
-        seconds=round(time.time() - begun, 3),
+        seconds=round(time.time() - started_at, 3),
         errors=(RangeError(0, b"", b"", error.kind, str(error)),),
-        started_at=begun,
+        started_at=started_at,
     )
 
 
@@ -101,7 +106,7 @@ def _exit_code(report: Report) -> int:
     return _MINORITY if report.minority else 0
 
 
-def _tell(outcome: SealOutcome, *, as_json: bool) -> None:
+def _report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
     report = outcome.report
     if as_json:
         print_json({**report.to_json_dict(), "remedies": list(outcome.remedies)})

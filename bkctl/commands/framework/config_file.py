@@ -1,12 +1,13 @@
-"""The configuration file: TOML that gives options their values where neither the command line nor
-a `BKCTL_…` variable does.
+"""Read default values for options from a TOML configuration file.
 
-    storage = "local:///backups"    an option of all commands that have it, with - or _
-    [backup]                        options of one command; they win over those above
+The file applies to options that neither the command line nor a `BKCTL_…` environment variable sets.
+
+    storage = "local:///backups"    applies to every command with this option; - and _ are equal
+    [backup]                        applies to one command, and overrides top-level settings
     jobs = 4
 
-The first of: --config, ./bkctl.toml, ~/.config/bkctl/config.toml. Typos are errors: an option that
-is silently not set would be worse than none.
+bkctl uses the first of --config, ./bkctl.toml and ~/.config/bkctl/config.toml. An unknown key is an
+error, because a silently ignored typo would leave an option unset.
 """
 
 from __future__ import annotations
@@ -35,23 +36,24 @@ _MAX_BYTES = 64 << 10
 _MAX_DOTS = 64
 _PREFIX = "BKCTL_"
 _MAX_NUMBER = 1 << 64
-# What stands between quotes, or behind one that is not closed, and comments.
+# Matches quoted strings (even without a closing quote) and comments.
 _QUOTED = re.compile(r'"(?:[^"\\\n]|\\.)*"?|\'[^\'\n]*\'?|#.*')
 _NOT_IN_FILES = {"config", "help", "help-all"}
 _HOOKS = {"on_success", "on_failure"}
-# A hook has it in its environment, and so has a bkctl that it starts.
-_OF_HOOKS = "BKCTL_EXIT_CODE"
+# This environment variable is set for hooks, and so for any bkctl that a hook starts.
+_HOOK_VARIABLE = "BKCTL_EXIT_CODE"
 
 
 def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
-    """Give a command's options the values in the configuration file, and return its path.
+    """Load the configuration file into the command's option defaults, and return its path.
 
-    The callback of `--config` behind a command; one before the command counts as well, after it.
-    Raises UsageError naming the file and the key for a file that cannot be read or understood.
+    This is the callback of the command's `--config`, which overrides a `--config` before the
+    command name. Raise UsageError, naming the file and the key, if the file is unreadable or
+    invalid.
     """
     if ctx.resilient_parsing:
         return config
-    path = config or _of_program(ctx) or _default_file()
+    path = config or _top_level_config(ctx) or _default_file()
     if path is not None:
         ctx.default_map = _defaults(ctx, path, _read(path))
         ctx.meta["bkctl.config"] = path
@@ -59,7 +61,7 @@ def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
 
 
 def warn_of_variables(command: Any) -> None:
-    """Say which variables are called nearly like one of the command's, and mean nothing."""
+    """Warn about `BKCTL_…` environment variables that look like misspelled option names."""
     known = {each.envvar for each in command.params if each.envvar}
     for name in os.environ:
         if name.startswith(_PREFIX) and name not in known:
@@ -67,13 +69,19 @@ def warn_of_variables(command: Any) -> None:
                 name[len(_PREFIX) :], [each[len(_PREFIX) :] for each in known], 1, 0.85
             )
             if near:
-                log.warning("variable", f"{name} is no option; did you mean {_PREFIX}{near[0]}?")
+                log.warning(
+                    "variable",
+                    (
+                        f"environment variable {name} is not an option and is ignored; did you "
+                        f"mean {_PREFIX}{near[0]}?"
+                    ),
+                )
 
 
 def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
-    """The text that a command's option has in `config`, or else in the file that is read anyway.
+    """Return a command's string setting from `config` or the default file, or None if unset.
 
-    Raises UsageError for a file that cannot be read.
+    Raise UsageError if the file cannot be read.
     """
     path = config or _default_file()
     document = {} if path is None else _read(path)
@@ -84,7 +92,7 @@ def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
 
 
 def value_origin(ctx: Any, name: str) -> str:
-    """Where a parameter's value came from, if not from the command line: words for a message."""
+    """Return "from FILE" or "from VARIABLE" for a parameter set that way, otherwise ""."""
     source = ctx.get_parameter_source(name)
     if source is not None and source.name == "DEFAULT_MAP":
         return f"from {ctx.meta['bkctl.config']}"
@@ -94,7 +102,7 @@ def value_origin(ctx: Any, name: str) -> str:
     return ""
 
 
-def _of_program(ctx: typer.Context) -> Path | None:
+def _top_level_config(ctx: typer.Context) -> Path | None:
     given = ctx.parent.params.get("config") if ctx.parent else None
     return given if isinstance(given, Path) else None
 
@@ -112,25 +120,30 @@ def _read(path: Path) -> dict[str, Any]:
     except OSError as e:
         raise UsageError(f"cannot read {path}: {reason_of(e)}; check --config") from None
     except UnicodeDecodeError:
-        raise UsageError(f"{path}: not UTF-8, as TOML must be") from None
+        raise UsageError(
+            f"{path}: the configuration file is not UTF-8, which TOML requires"
+        ) from None
     except ValueError as e:
-        raise UsageError(f"{path}: no TOML: {e}") from None
+        raise UsageError(f"{path}: the configuration file is not valid TOML: {e}") from None
     except RecursionError:
         raise UsageError(
-            f"{path}: is nested far too deeply; options are texts and numbers"
+            f"{path}: the configuration file is nested too deeply; option values must be strings "
+            "or numbers"
         ) from None
     return document
 
 
 def _check_depth(path: Path, text: str) -> None:
-    """Refuse a.b.c without end: memory grows with the square of the depth."""
+    """Reject very long dotted keys (a.b.c…), which take quadratic memory to parse."""
     for number, line in enumerate(text.splitlines(), 1):
         if line.count(".") > _MAX_DOTS and _QUOTED.sub("", line).count(".") > _MAX_DOTS:
-            raise UsageError(f"{path}: line {number} has a name of more than {_MAX_DOTS} parts")
+            raise UsageError(
+                f"{path}: line {number} has a dotted key with more than {_MAX_DOTS} parts"
+            )
 
 
 def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[str, Any]:
-    """The values of one command's options; the whole file is checked, not only its part."""
+    """Validate the entire configuration file and return the current command's option values."""
     group: Any = ctx.parent.command if ctx.parent else None
     names = group.list_commands(ctx.parent) if group is not None else []
     here = _options(ctx.command)
@@ -150,28 +163,28 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
                 if key == ctx.info_name:
                     for_one[option.name] = checked
             continue
-        # Of options of one name, some take several values: the command's own is asked first.
-        known = _that_know(key, value, chain([here], map(options_of, names)))
+        # An option may be repeatable in only some commands, so try the current command first.
+        known = _options_for_key(key, value, chain([here], map(options_of, names)))
         for name, setting in _flat({key: value}, known).items():
             if isinstance(setting, dict):
-                raise UsageError(f"{path}: [{key}] is no command{_hint(key, names)}")
+                raise UsageError(f"{path}: section [{key}] is not a command{_hint(key, names)}")
             option = _find(path, name, name, known)
             checked = _checked(path, name, option, setting)
             if option.name in own:
                 for_all[option.name] = checked
     if ctx.info_name != "backup":
-        # Those above all commands are told of backups; others have them in a section of their own.
+        # Top-level hooks apply only to backup. Other commands set hooks in their own section.
         for_all = {name: value for name, value in for_all.items() if name not in _HOOKS}
     found = for_all | for_one
-    if _OF_HOOKS in os.environ:  # they would start it again, and so on
+    if _HOOK_VARIABLE in os.environ:  # bkctl was started by a hook: avoid endless recursion
         found = {name: value for name, value in found.items() if name not in _HOOKS}
     return found
 
 
-def _that_know(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """The options of the first command that has the key's; those of all if there is none.
+def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    """Return the options of the first command that accepts `key`, or of all if none does.
 
-    Commands take their time to load, so no more are than it needs.
+    `commands` is consumed lazily, because loading a command is slow.
     """
     everywhere: dict[str, Any] = {}
     for known in commands:
@@ -182,12 +195,12 @@ def _that_know(key: str, value: object, commands: Iterable[dict[str, Any]]) -> d
 
 
 def _groups(known: dict[str, Any]) -> set[str]:
-    """What stands before the dot of dotted options."""
+    """Return the prefixes of dotted option names, such as `crypter` for `crypter.key`."""
     return {name.split(".")[0] for name in known if "." in name}
 
 
 def _flat(table: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
-    """A table with dotted options in place: to TOML, `crypter.key = …` is a table of its own."""
+    """Flatten the nested tables that TOML creates for dotted options such as `crypter.key`."""
     groups = _groups(known)
     flat: dict[str, Any] = {}
     for key, value in table.items():
@@ -199,7 +212,7 @@ def _flat(table: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
 
 
 def _options(command: Any) -> dict[str, Any]:
-    """A command's options by their long names, without the dashes."""
+    """Map each long option name of a command, without the dashes, to its parameter."""
     return {name: param for param in command.params for name in _long_names(param)}
 
 
@@ -212,7 +225,7 @@ def _long_names(parameter: Any) -> Iterator[str]:
 def _find(path: Path, shown: str, key: str, known: dict[str, Any]) -> Any:
     name = key.replace("_", "-")
     if name not in known:
-        raise UsageError(f"{path}: {shown} is no option{_hint(name, known)}")
+        raise UsageError(f"{path}: {shown} is not an option{_hint(name, known)}")
     return known[name]
 
 
@@ -222,11 +235,11 @@ def _hint(name: str, known: Iterable[str]) -> str:
 
 
 def _checked(path: Path, shown: str, option: Any, value: object) -> object:
-    """A TOML value as the command line would have it: text, but a flag's true or false."""
+    """Validate a TOML value and convert it to command-line form: strings, or a bool for a flag."""
     if option.is_flag:
         if isinstance(value, bool):
             return value
-        raise UsageError(f"{path}: {shown} is on or off; give true or false")
+        raise UsageError(f"{path}: {shown} must be true or false")
     if option.multiple and isinstance(value, list):
         return [_checked_text(path, shown, each) for each in value]
     text = _checked_text(path, shown, value)
@@ -240,4 +253,4 @@ def _checked_text(path: Path, shown: str, value: object) -> str:
         raise UsageError(f"{path}: {shown} is a number that is too large for any option")
     if isinstance(value, (str, int, float)) and not isinstance(value, bool):
         return str(value)
-    raise UsageError(f"{path}: {shown} takes a text or a number")
+    raise UsageError(f"{path}: {shown} must be a string or a number")

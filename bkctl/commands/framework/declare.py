@@ -1,7 +1,7 @@
-"""How options are declared, and those of no group that several commands have.
+"""Provide helpers to declare options, and the shared options that belong to no group.
 
-Every option can also be set by a variable (`--wal-dir` by `BKCTL_WAL_DIR`) and in a configuration
-file. Where an option's default depends on the command or the machine, its value is None here.
+Options can also be set by an environment variable (`BKCTL_WAL_DIR` for `--wal-dir`) or in the
+configuration file. An option whose default depends on the command or the machine defaults to None.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ class ProgressMode(str, Enum):
 
 
 def env_name(option: str) -> str:
-    """The variable that sets an option: `BKCTL_WAL_DIR` for `--wal-dir`."""
+    """Return an option's environment variable, such as `BKCTL_WAL_DIR` for `--wal-dir`."""
     return "BKCTL_" + option.lstrip("-").upper().replace("-", "_").replace(".", "_")
 
 
 def option(*names: str, **settings: Any) -> Any:
-    """Declare an option that a variable sets too; `settings` are those of `typer.Option`."""
+    """Declare an option that also has an environment variable; `settings` go to `typer.Option`."""
     variable = env_name(names[0].split("/")[0])
     return typer.Option(*names, envvar=variable, show_envvar=False, **settings)
 
 
 class FromClock(int):
-    """A TSO that was given by this machine's clock: `now`, or a time ago."""
+    """A TSO derived from this machine's clock, because the user wrote `now` or a relative time."""
 
 
 def parse_ts(text: str) -> int:
-    """The TSO an option's text means; a usage error naming the option for anything else."""
+    """Parse an option value as a TSO, or raise `typer.BadParameter` if it is not a timestamp."""
     try:
         ts = parse_timestamp(text)
     except UsageError as e:
@@ -55,11 +55,13 @@ def parse_ts(text: str) -> int:
 
 WorkDir = Annotated[
     Path | None,
-    option("--work-dir", metavar="PATH", help="Room for temporary files; default: $TMPDIR."),
+    option("--work-dir", metavar="PATH", help="Directory for temporary files (default: $TMPDIR)."),
 ]
 AllowGaps = Annotated[
     bool,
-    option("--allow-gaps", help="Continue if some keys are not covered, and list them."),
+    option(
+        "--allow-gaps", help="Continue even if some key ranges are missing, and list those ranges."
+    ),
 ]
 Jobs = Annotated[
     int | None,
@@ -67,46 +69,58 @@ Jobs = Annotated[
         "--jobs",
         metavar="N",
         min=1,
-        help="Worker processes, 4 a core at most; default: half the cores, 1 to 8.",
+        help=(
+            "Number of worker processes. At most 4 per core; the default is half the cores, "
+            "between 1 and 8."
+        ),
     ),
 ]
 RateLimit = Annotated[
     str | None,
     option(
-        "--rate-limit", metavar="SIZE", help="Bytes a second to storage, like 50MiB; default: all."
+        "--rate-limit",
+        metavar="SIZE",
+        help="Maximum bytes per second written to storage, such as 50MiB. Default: unlimited.",
     ),
 ]
-Progress = Annotated[ProgressMode, option("--progress", help="Progress on stderr.")]
+Progress = Annotated[ProgressMode, option("--progress", help="How to display progress on stderr.")]
 ReadAll = Annotated[
     bool,
-    option("--read-all", help="Read also files that hold no commit of an incremental's window."),
+    option(
+        "--read-all",
+        help=(
+            "In an incremental backup, also read SST files that have no commits in its time range."
+        ),
+    ),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would be done.")]
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="Show what would be done, without changing anything.")
+]
 
 _EXAMPLES = {
-    "--db": "like /var/lib/tikv",
-    "--region-map": "store: the regions that the store knows",
-    "--storage": "like local:///backups",
-    "--to": "a new directory; --pd restores into a cluster",
+    "--db": "such as /var/lib/tikv",
+    "--region-map": "a JSON file from PD, or 'store' to use the store's own Region records",
+    "--storage": "such as local:///backups",
+    "--to": "a new output directory; restore also accepts --pd for a cluster",
 }
 
 
 def required(name: str, value: _T | None) -> _T:
-    """An option's value; UsageError saying how to give it where it has none."""
+    """Return `value`. If it is None, raise UsageError that explains how to set option `name`."""
     if value is None:
         example = f" ({_EXAMPLES[name]})" if name in _EXAMPLES else ""
         raise UsageError(
-            f"{name} is missing; give it{example}, or set {env_name(name)} or "
-            f"{name.lstrip('-')} in bkctl.toml"
+            f"{name} is missing; specify it{example}, or set {env_name(name)} in the environment "
+            f"or {name.lstrip('-')} in bkctl.toml"
         )
     return value
 
 
 def bytes_a_second(text: str | None) -> int | None:
-    """What --rate-limit says, in bytes a second."""
+    """Parse --rate-limit into bytes per second; None means unlimited."""
     return rate("--rate-limit", text)
 
 
 def notify(message: str) -> None:
-    """Say on stderr what the user should know and nothing depends on."""
+    """Log an informational notice on stderr."""
     log.info("notice", message)

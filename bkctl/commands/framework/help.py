@@ -1,4 +1,4 @@
-"""What --help says of a command: a screen for every day, and with --help-all all there is."""
+"""Format a command's help: one screen for --help, and every option for --help-all."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 IS_ALL = "bkctl.help_all"
 _MOST_EXAMPLES = 3
-# Of commands with many options, those that most runs need; of others all are shown.
+# The options that --help shows. Commands that are not listed here show all their own options.
 _EVERYDAY = {
     "backup": "--db --region-map --storage --incremental --full-every --end-ts --name --resume "
     "--filter --pd --resolve-locks --allow-minority --jobs",
@@ -27,14 +27,14 @@ _EVERYDAY = {
     "--end-key --dry-run",
     "verify": "--storage --all --level --subset --against --region-map --jobs",
 }
-# Of every command, and told with the program's own help.
+# Options that every command has. Only --help-all shows them.
 _COMMON = frozenset({"--config", "--log-format", "--log-file", "--redact", "--help-all", "--quiet"})
 _LAST = "Settings and output"
 _END = re.compile(r"[.;] |  \[|, like ")
 
 
 def write_help(command: Any, ctx: Any, formatter: Any) -> None:
-    """Write it, as long as it was asked for."""
+    """Write a command's short help, or its full help if --help-all was specified."""
     command.format_usage(ctx, formatter)
     if ctx.meta.get(IS_ALL):
         command.format_help_text(ctx, formatter)
@@ -57,19 +57,19 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
 
 
 def written_argument(parameter: Any) -> str:
-    """An argument as in `[NAME]...`; Typer would add brackets of its own, and Python's type."""
+    """Return an argument's metavar, such as `[NAME]...`, without Typer's brackets and type."""
     return str(parameter.metavar or parameter.name.upper())
 
 
 def _examples(text: str) -> Iterator[str]:
-    """The first ones, each with the lines that it goes on in."""
-    _, _, told = text.partition("Example:\n")
-    count, goes_on = 0, False
-    for line in told.partition("\n\n")[0].splitlines():
-        count += not goes_on
+    """Yield the lines of the first few examples in a help text, including continuation lines."""
+    _, _, examples = text.partition("Example:\n")
+    count, is_continuation = 0, False
+    for line in examples.partition("\n\n")[0].splitlines():
+        count += not is_continuation
         if count > _MOST_EXAMPLES:
             return
-        goes_on = line.endswith("\\")
+        is_continuation = line.endswith("\\")
         yield line
 
 
@@ -85,20 +85,20 @@ def _is_everyday(command: Any, parameter: Any) -> bool:
 def _write_options(
     ctx: Any, formatter: Any, parameters: Sequence[Any], *, is_short: bool = False
 ) -> None:
-    """Write them below the headings of their groups, in short with the first thing said of each."""
+    """Write options under their group headings; with `is_short`, only each first clause."""
     groups: dict[str, list[tuple[str, str]]] = {}
     for parameter in parameters:
         if (record := parameter.get_help_record(ctx)) is None:
             continue
-        written, told = record
+        usage, description = record
         heading = getattr(parameter, "rich_help_panel", None) or "Options"
         if parameter.param_type_name == "argument":
-            heading, written = "Arguments", written_argument(parameter)
+            heading, usage = "Arguments", written_argument(parameter)
         elif "--help" in parameter.opts:
             heading = _LAST
         if is_short:
-            told = _END.split(told, maxsplit=1)[0].rstrip(".")
-        groups.setdefault(heading, []).append((written, told))
+            description = _END.split(description, maxsplit=1)[0].rstrip(".")
+        groups.setdefault(heading, []).append((usage, description))
     for heading in sorted(groups, key=lambda each: (each != "Arguments", each == _LAST)):
         with formatter.section(heading):
             formatter.write_dl(groups[heading])

@@ -1,13 +1,13 @@
-"""Options that belong together, as one typed value: commands share it, and take it whole.
+"""Bundle related options into typed groups that commands share.
 
-    class Tls(Group, frozen=True):
+    class Tls(OptionGroup, frozen=True):
         ca: Annotated[Path | None, option("--ca", …)] = None
 
-    def verify(*, tls: Tls) -> None        has --ca, as tls.ca
+    def verify(*, tls: Tls) -> None        accepts --ca, available as tls.ca
 
-A new option is a field of a group, with its help, parser and variable, and with `COMPARED` if it
-must not change while a backup is unfinished. A field may be a group, too. The first line of a
-group's docstring is what stands above its options in the help.
+To add an option, add a field to a group with its help, parser and environment variable. Mark it
+`COMPARED` if it must not change while a backup is unfinished. Groups can be nested. The first line
+of a group's docstring is the heading of its options in the help.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from msgspec import Struct, to_builtins
 from typer.models import ParameterInfo
 
 COMPARED = "compared"
-"""In an option's annotation: `--resume` and each `--part` must give what the first run gave."""
+"""Marks an option that `--resume` and every `--part` must set to the first run's value."""
 
 
 class OptionGroup(Struct, frozen=True, kw_only=True):
-    """What some options say; each field is one or a group of them, and has a default."""
+    """A set of parsed options. Each field is an option or a nested group, and has a default."""
 
     def compared(self) -> dict[str, object]:
-        """The options that are `COMPARED` and not as by default, by their names, for JSON."""
+        """Return the `COMPARED` options that differ from their defaults, as JSON values by name."""
         found: dict[str, object] = {}
         for field in _fields(type(self)):
             value = getattr(self, field.name)
@@ -41,7 +41,7 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:
-    """The function as Typer wants it: with a parameter for each option of its groups."""
+    """Wrap `function` for Typer, replacing each option group with one parameter per option."""
     own = tuple(inspect.signature(function, eval_str=True).parameters.values())
     parameters = list(_options_among(own))
 
@@ -78,12 +78,12 @@ def _is_group(annotation: object) -> bool:
 
 @cache
 def _fields(kind: type[OptionGroup]) -> tuple[inspect.Parameter, ...]:
-    # A group may go on from another, whose options keep their own heading.
+    # Options inherited from a base group keep the base group's heading.
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if issubclass(base, OptionGroup):
             own = inspect.get_annotations(base, eval_str=True)
-            hints |= {name: _under(_title(base), hint) for name, hint in own.items()}
+            hints |= {name: _with_heading(_title(base), hint) for name, hint in own.items()}
     return tuple(
         inspect.Parameter(
             name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hints[name]
@@ -96,14 +96,14 @@ def _title(kind: type[OptionGroup]) -> str:
     return (kind.__doc__ or "").partition("\n")[0].rstrip(".")
 
 
-def _under(title: str, annotation: Any) -> Any:
-    """The annotation of an option that stands under a heading in the help."""
+def _with_heading(title: str, annotation: Any) -> Any:
+    """Return a copy of an option's annotation that places it under the help heading `title`."""
     if get_origin(annotation) is not Annotated:
         return annotation
     kind, *extras = get_args(annotation)
     for number, each in enumerate(extras):
         if isinstance(each, ParameterInfo):
-            extras[number] = told = copy(each)
-            vars(told)["rich_help_panel"] = title
+            extras[number] = info = copy(each)
+            vars(info)["rich_help_panel"] = title
     arguments = (kind, *extras)
     return cast("Any", Annotated)[arguments]

@@ -1,4 +1,4 @@
-"""The options that say how backups are encrypted, as br's."""
+"""Declare the backup encryption options, which are the same as br's."""
 
 from __future__ import annotations
 
@@ -15,29 +15,41 @@ if TYPE_CHECKING:
 
 
 class Encryption(OptionGroup, frozen=True):
-    """Encryption of backups"""
+    """Backup encryption"""
 
     crypter_method: Annotated[
         str | None,
         option(
             "--crypter.method",
             metavar="METHOD",
-            help="Encryption, as br's: plaintext, aes128-ctr, aes192-ctr or aes256-ctr.",
+            help=(
+                "Encryption method of the backup: plaintext, aes128-ctr, aes192-ctr or "
+                "aes256-ctr, as in br."
+            ),
         ),
     ] = None
     crypter_key: Annotated[
         str | None,
         option(
-            "--crypter.key", metavar="HEX", help="The key; --crypter.key-file does not show it."
+            "--crypter.key",
+            metavar="HEX",
+            help=(
+                "Backup encryption key in hexadecimal. Prefer --crypter.key-file, which "
+                "keeps the key out of the process list."
+            ),
         ),
     ] = None
     crypter_key_file: Annotated[
         Path | None,
-        option("--crypter.key-file", metavar="FILE", help="A file with the key in hexadecimal."),
+        option(
+            "--crypter.key-file",
+            metavar="FILE",
+            help="File that contains the backup encryption key in hexadecimal.",
+        ),
     ] = None
 
     def cipher(self) -> Cipher | None:
-        """What they ask for, None for none; UsageError."""
+        """Return the configured cipher, or None for no encryption. Raise UsageError if invalid."""
         method, key, key_file = self.crypter_method, self.crypter_key, self.crypter_key_file
         if method is None and key is None and key_file is None:
             return None

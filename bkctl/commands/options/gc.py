@@ -1,4 +1,4 @@
-"""The options that say what garbage collection leaves of a backup's window, and how it is held."""
+"""Declare the options for the cluster's GC safe point and bkctl's service GC safe point."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ if TYPE_CHECKING:
 
 
 class GarbageCollection(OptionGroup, frozen=True):
-    """Garbage collection"""
+    """Garbage collection (GC)"""
 
     gc_ttl: Annotated[
         str,
         option(
             "--gc-ttl",
             metavar="SPAN",
-            help="Have --pd hold garbage collection back for the backup, and for the next one that "
-            "long after; 0s: not at all.",
+            help=(
+                "With --pd, set a service GC safe point during the backup and keep it for "
+                "this long afterwards, so that the next incremental backup is faster. 0s "
+                "disables it."
+            ),
         ),
     ] = "5m"
     gc_safe_point: Annotated[
@@ -32,19 +35,23 @@ class GarbageCollection(OptionGroup, frozen=True):
             "--gc-safe-point",
             metavar="TS",
             parser=parse_ts,
-            help="Up to where garbage collection has come: what may be gone is compared, or "
-            "refused.",
+            help=(
+                "The cluster's GC safe point. The backup fails if --end-ts is older. If an "
+                "incremental backup starts before it, changes are found by comparing with "
+                "the base backup; without a base, the backup fails."
+            ),
         ),
     ] = None
 
     def safe_point(self, cluster: LivingCluster | None, *, is_asked_more: bool) -> int | None:
-        """The safe point to go by: the one given, or PD's if it is asked; UsageError for both.
+        """Return the GC safe point from --gc-safe-point or else from PD, or None without either.
 
-        `is_asked_more` is whether PD is there for something else as well.
+        `is_asked_more` says whether --pd is also needed for another purpose. If it is not,
+        specifying both options raises UsageError.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not is_asked_more:
-            raise UsageError("--gc-safe-point and --pd exclude each other; give one of them")
+            raise UsageError("--gc-safe-point and --pd cannot be used together; specify only one")
         if given is not None:
             return int(given)
         if cluster is None:
@@ -54,7 +61,10 @@ class GarbageCollection(OptionGroup, frozen=True):
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 
     def hold(self, cluster: LivingCluster | None) -> GcHold | None:
-        """What holds collection back, where PD is asked about it; UsageError for a bad span."""
+        """Return the manager of the service GC safe point, or None if none is to be set.
+
+        Raise UsageError if --gc-ttl is invalid.
+        """
         seconds = duration("--gc-ttl", self.gc_ttl)
         if self.gc_safe_point is not None or cluster is None or not seconds:
             return None

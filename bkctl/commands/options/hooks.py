@@ -1,4 +1,4 @@
-"""The options that say who is told how a run ended."""
+"""Declare the options for the hooks and the metrics file that report a run's result."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from bkctl.commands.framework.option_groups import OptionGroup
 
 
 class Hooks(OptionGroup, frozen=True):
-    """Who is told of the end"""
+    """Hooks and metrics"""
 
     metrics_file: Annotated[
         Path | None,
         option(
             "--metrics-file",
             metavar="FILE",
-            help="Write Prometheus metrics of the run, at its end.",
+            help="Write Prometheus metrics to this file when the run ends.",
         ),
     ] = None
     on_success: Annotated[
@@ -25,10 +25,17 @@ class Hooks(OptionGroup, frozen=True):
         option(
             "--on-success",
             metavar="CMD",
-            help="Run CMD after exit code 0; its input is the report.",
+            help=(
+                "Run this shell command if bkctl succeeds (exit code 0). It receives the "
+                "JSON report on stdin."
+            ),
         ),
     ] = None
     on_failure: Annotated[
         str | None,
-        option("--on-failure", metavar="CMD", help="Run CMD after any other exit code."),
+        option(
+            "--on-failure",
+            metavar="CMD",
+            help="Run this shell command if bkctl ends with a nonzero exit code.",
+        ),
     ] = None

@@ -1,4 +1,4 @@
-"""The option of commands that can write what they show as a page for browsers."""
+"""Declare --html, and write the HTML page that it requests."""
 
 from __future__ import annotations
 
@@ -13,12 +13,16 @@ from bkctl.process.shortage import reason_of
 
 Html = Annotated[
     Path | None,
-    option("--html", metavar="FILE", help="Write a page for a browser instead, all in one file."),
+    option(
+        "--html",
+        metavar="FILE",
+        help="Write the output to a self-contained HTML file instead of printing it.",
+    ),
 ]
 
 
 def check_page(path: Path | None) -> None:
-    """Raise UsageError unless the page can be written, before much is read for it."""
+    """Raise UsageError if the --html file is not writable, before any slow reading starts."""
     from bkctl.process.files.replacing import check_replaceable
 
     if path is None:
@@ -30,7 +34,7 @@ def check_page(path: Path | None) -> None:
 
 
 def write_page(path: Path, page: str) -> None:
-    """Write a file that the user named in one step, readable for whom the user's files are."""
+    """Write the --html file atomically, with permissions from the user's own umask."""
     from bkctl.process.files.replacing import replace_file
 
     with users_own_files():

@@ -1,4 +1,4 @@
-"""The options that say which keys are meant, and in which keyspace of API V2."""
+"""Declare the options that select a key range and an API V2 keyspace."""
 
 from __future__ import annotations
 
@@ -22,39 +22,56 @@ _MAX_DIGITS = 20
 
 
 class KeyOptions(OptionGroup, frozen=True):
-    """Keys"""
+    """Key range"""
 
     start_key: Annotated[
         str | None,
         option(
             "--start-key",
             metavar="KEY",
-            help="The first raw user key, or as t100_r7 or shop.orders_r7; shop.orders alone is "
-            "all of that table.",
+            help=(
+                "First key of the range (inclusive). Write an unencoded user key, or a TiDB "
+                "key such as t100_r7 or shop.orders_r7. A table name alone, such as "
+                "shop.orders, selects the entire table."
+            ),
         ),
     ] = None
     end_key: Annotated[
-        str | None, option("--end-key", metavar="KEY", help="The raw user key to stop before.")
+        str | None,
+        option(
+            "--end-key",
+            metavar="KEY",
+            help="Key at which the range ends (exclusive). Same format as --start-key.",
+        ),
     ] = None
     key_format: Annotated[
         KeyFormat,
-        option("--key-format", help="How both keys are written; escaped is like a\\x00b."),
+        option(
+            "--key-format",
+            help="Format of --start-key and --end-key. An escaped key looks like a\\x00b.",
+        ),
     ] = KeyFormat.HEX
 
     def window(self) -> tuple[bytes, bytes]:
-        """Both as raw user keys, empty for no bound; UsageError naming them."""
+        """Return the start and end as unencoded user keys; an empty key means unbounded.
+
+        Raise UsageError, naming the option, for an invalid key or range.
+        """
         return _checked(
             self._parse("--start-key", self.start_key), self._parse("--end-key", self.end_key)
         )
 
     @property
     def named(self) -> tuple[str, ...]:
-        """The keys that are written by the names of tables, as in `shop.orders_r7`."""
+        """The start and end keys that use a table name, such as `shop.orders_r7`."""
         given = (text for text in (self.start_key, self.end_key) if text)
         return tuple(text.strip() for text in given if is_named(text, self.key_format))
 
     def window_by(self, names: NamedKeys) -> tuple[bytes, bytes]:
-        """The `window` of keys of which some are `named`; a table by itself is all of it."""
+        """Return the start and end keys, resolving table names through `names`.
+
+        A table name alone as the start key, without an end key, selects the entire table.
+        """
         first = self._parse("--start-key", self.start_key, names)
         last = self._parse("--end-key", self.end_key, names)
         if self.end_key is None and self.start_key is not None:
@@ -71,7 +88,7 @@ class KeyOptions(OptionGroup, frozen=True):
 
 @contextlib.contextmanager
 def _naming(option_name: str) -> Iterator[None]:
-    """Let errors say which option they are about."""
+    """Prefix any UsageError raised in the block with the option's name."""
     try:
         yield
     except UsageError as e:
@@ -88,27 +105,29 @@ def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
 
 
 class KeysOfKeyspace(KeyOptions, frozen=True):
-    """Keys"""
+    """Key range"""
 
     keyspace: Annotated[
         str | None,
         option(
             "--keyspace",
             metavar="ID|NAME",
-            help="API V2: this keyspace; --start-key and --end-key are then keys in it. Names need "
-            "--pd.",
+            help=(
+                "Use only this API V2 keyspace. --start-key and --end-key are then relative "
+                "to it. A keyspace name requires --pd."
+            ),
         ),
     ] = None
 
     @property
     def has_name(self) -> bool:
-        """Whether a keyspace is given by its name, which is looked up at PD."""
+        """Whether the keyspace is specified by name, which requires a lookup in PD."""
         return self.keyspace is not None and not _is_number(self.keyspace)
 
     def check_in_backup(self) -> None:
-        """Raise UsageError where the keys or the keyspace cannot be those of a backup.
+        """Raise UsageError if the keys or the keyspace are invalid for reading a backup.
 
-        Keys by the names of tables are found right or wrong once those are known.
+        Keys that use table names are validated later, once the table schemas are loaded.
         """
         if self.keyspace is not None:
             id_of_keyspace(self.keyspace, of_backup=True)
@@ -118,19 +137,25 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             self.window()
 
     def window_of(self, pd: str | None, tls: Tls | None, *, is_raw: bool) -> tuple[bytes, bytes]:
-        """The raw user keys from the first to the last, of the keyspace if one is given."""
+        """Return the unencoded start and end keys, prefixed with the keyspace if one is set."""
         start, end = self.window()
         if self.keyspace is None:
             return start, end
         return keyspace_window(id_of_keyspace(self.keyspace, pd, tls), start, end, is_raw=is_raw)
 
     def window_reader(self, *, is_raw: bool) -> WindowReader | None:
-        """What reads the window from a store's schemas, where keys are `named`; else None."""
+        """Return a function that resolves the key range from a store's table schemas.
+
+        Return None if neither key uses a table name.
+        """
         if not self.named:
             return None
         check_no_keyspace(self.keyspace)
         if is_raw:
-            raise UsageError("--raw: raw pairs are in no tables; write keys in hexadecimal")
+            raise UsageError(
+                "--raw cannot be used with table names, because RawKV data has no tables. "
+                "Write the keys in hexadecimal"
+            )
 
         def read(schemas: SchemaReader) -> tuple[bytes, bytes]:
             from bkctl.tidb.schema.named_keys import NamedKeys
@@ -141,33 +166,35 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
 
 
 def check_no_keyspace(keyspace: str | None) -> None:
-    """Raise UsageError where a keyspace is given for a key that is written by a table's name."""
+    """Raise UsageError if a keyspace is set; call this when a key uses a table name."""
     if keyspace is not None:
         raise UsageError(
-            "--keyspace: names of tables are not known in keyspaces; write the key as t100_r625"
+            "--keyspace: table names cannot be resolved in a keyspace. Write the key with the "
+            "table ID, such as t100_r625"
         )
 
 
 def id_of_keyspace(
     keyspace: str, pd: str | None = None, tls: Tls | None = None, *, of_backup: bool = False
 ) -> int:
-    """The id that is given, or that PD tells of a name; UsageError.
+    """Return the keyspace ID, asking PD if `keyspace` is a name. Raise UsageError if invalid.
 
-    `of_backup`: a keyspace of a backup, of whose cluster there may be no PD any more.
+    Set `of_backup` for a keyspace in a backup, whose cluster may no longer have a PD.
     """
     if not _is_number(keyspace):
         if pd is None:
             asked = "" if of_backup else "--pd URL, or "
             raise UsageError(
-                f"--keyspace {keyspace!a} is a name, which only PD knows; give {asked}the "
-                "keyspace's id (pd-ctl keyspace show name NAME)"
+                f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
+                f"{asked}the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
         from bkctl.regions.keyspace_names import fetch_keyspace_id
 
         return fetch_keyspace_id(pd, keyspace, tls)
     if len(keyspace) > _MAX_DIGITS or not 0 <= int(keyspace) <= MAX_KEYSPACE_ID:
         raise UsageError(
-            f"--keyspace {keyspace[:_MAX_DIGITS]}: ids are from 0 to {MAX_KEYSPACE_ID}"
+            f"--keyspace {keyspace[:_MAX_DIGITS]}: a keyspace ID must be from 0 to "
+            f"{MAX_KEYSPACE_ID}"
         )
     return int(keyspace)
 

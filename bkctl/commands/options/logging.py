@@ -1,6 +1,7 @@
-"""Options that every command has without naming them: what becomes of what it says.
+"""Declare the logging and help options that are added to every command.
 
-They do their work as they are read; the command's own function does not get them.
+They take effect through callbacks while they are parsed, and are not passed to the command
+function.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def _show_all(ctx: typer.Context, wanted: bool) -> bool:
     return wanted
 
 
-# Nobody runs these but for what they print.
+# Printing is the purpose of these commands, so --quiet does not suppress their stdout.
 _ASKED_FOR_ANSWERS = frozenset(
     {"bench", "completion", "get", "list", "ranges", "regions", "scan", "show", "tso"}
 )
@@ -59,7 +60,7 @@ class Log(OptionGroup, frozen=True):
             metavar="FILE",
             is_eager=True,
             callback=_use_log_file,
-            help="Add what is said on stderr to FILE, too, each line with its time.",
+            help="Also append stderr messages to this file, with timestamps.",
         ),
     ] = None
     quiet: Annotated[
@@ -69,7 +70,7 @@ class Log(OptionGroup, frozen=True):
             "-q",
             is_eager=True,
             callback=_use_quiet,
-            help="Say nothing of a run that goes well.",
+            help="Suppress messages unless the run fails.",
         ),
     ] = False
     help_all: Annotated[
@@ -84,20 +85,19 @@ class Log(OptionGroup, frozen=True):
             "--redact",
             is_eager=True,
             callback=_use_redaction,
-            help="Show ? for keys and names of tables, which are users' data, wherever they would "
-            "be told.",
+            help="Replace user data (keys and table names) with ? in messages and reports.",
         ),
     ] = False
 
 
 def log_options(log: Log) -> None:
-    """What they are; see `with_log_options`."""
+    """Declare the logging options in a signature that `with_log_options` passes to Typer."""
 
 
-def with_log_options(command: Any, alone: typer.Typer) -> Any:
-    """The command with these options behind its own; `alone` is an empty program."""
-    alone.command()(flattened(log_options))
-    for parameter in typer.main.get_command(alone).params:
+def with_log_options(command: Any, empty_app: typer.Typer) -> Any:
+    """Append the logging options to `command` and return it. `empty_app` is an empty Typer app."""
+    empty_app.command()(flattened(log_options))
+    for parameter in typer.main.get_command(empty_app).params:
         parameter.expose_value = False
         command.params.append(parameter)
     return command

@@ -1,4 +1,4 @@
-"""The options of every command that say where options come from, and how its answer is written."""
+"""Declare the options for the configuration file, the log format and JSON output."""
 
 from __future__ import annotations
 
@@ -29,17 +29,23 @@ class ConfigOptions(OptionGroup, frozen=True):
             metavar="FILE",
             is_eager=True,
             callback=load_config,
-            help="Options in TOML; otherwise ./bkctl.toml or ~/.config/bkctl/config.toml.",
+            help=(
+                "Read options from this TOML file. Default: ./bkctl.toml, or else "
+                "~/.config/bkctl/config.toml."
+            ),
         ),
     ] = None
-    # Behind --config, whose values it may take; eager, so that errors of others are written so.
+    # Declared after --config, which may set it. Eager, so that errors in other options use this
+    # format.
     log_format: Annotated[
         LogFormat,
         option(
             "--log-format",
             is_eager=True,
             callback=_use_log_format,
-            help="Lines on stderr: for people, or one JSON object each.",
+            help=(
+                "Format of messages on stderr: human-readable text, or one JSON object per line."
+            ),
         ),
     ] = LogFormat.TEXT
 
@@ -47,4 +53,6 @@ class ConfigOptions(OptionGroup, frozen=True):
 class Output(ConfigOptions, frozen=True):
     """Settings and output"""
 
-    json: Annotated[bool, option("--json", help="Print one JSON document on stdout.")] = False
+    json: Annotated[
+        bool, option("--json", help="Print the result as one JSON document on stdout.")
+    ] = False

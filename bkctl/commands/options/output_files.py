@@ -1,4 +1,4 @@
-"""The options of commands that make files: how, of what size, for whom."""
+"""Declare the options for the compression, size and permissions of output files."""
 
 from __future__ import annotations
 
@@ -14,34 +14,48 @@ if TYPE_CHECKING:
 
 
 class SstFiles(OptionGroup, frozen=True):
-    """Files of the backup"""
+    """Backup files"""
 
     compression: Annotated[
-        str, option("--compression", metavar="CODEC", help="zstd, lz4, snappy or none.")
+        str,
+        option(
+            "--compression",
+            metavar="CODEC",
+            help="Compression algorithm for SST files: zstd, lz4, snappy or none.",
+        ),
     ] = "zstd"
     compression_level: Annotated[
         int | None,
-        option("--compression-level", metavar="N", help="The codec's level; default: the fastest."),
+        option(
+            "--compression-level",
+            metavar="N",
+            help="Compression level (default: the algorithm's fastest level).",
+        ),
     ] = None
     recompress: Annotated[
         bool,
         option(
             "--recompress",
-            help="Compress all blocks anew, also those that could stay as they are stored.",
+            help="Recompress every data block, even blocks that could be copied unchanged.",
         ),
     ] = False
     sst_max_size: Annotated[
-        str, option("--sst-max-size", metavar="SIZE", help="Plain bytes after which a file is cut.")
+        str,
+        option(
+            "--sst-max-size",
+            metavar="SIZE",
+            help="Start a new SST file after this many uncompressed bytes.",
+        ),
     ] = "144MiB"
 
     def codec(self) -> Compression:
-        """How blocks are compressed; UsageError."""
+        """Return the block compression settings, or raise UsageError if they are invalid."""
         from bkctl.sst.write.writer import Compression
 
         return Compression(self.compression, self.compression_level, self.recompress)
 
     def max_size(self) -> int:
-        """After how many plain bytes a file is cut; UsageError."""
+        """Return --sst-max-size in uncompressed bytes, or raise UsageError if it is invalid."""
         return size("--sst-max-size", self.sst_max_size)
 
 
@@ -56,6 +70,9 @@ GroupReadable = Annotated[
     option(
         "--group-readable",
         callback=_use_group_readable,
-        help="Let the group read what is made (0640, 0750); otherwise only its user can.",
+        help=(
+            "Make created files and directories readable by the group (0640, 0750). By "
+            "default, only the owner can read them."
+        ),
     ),
 ]

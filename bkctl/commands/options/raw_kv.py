@@ -1,4 +1,4 @@
-"""The options of stores that hold raw pairs instead of transactions."""
+"""Declare the options for stores that hold RawKV data instead of transactional data."""
 
 from __future__ import annotations
 
@@ -19,32 +19,48 @@ class ApiVersionName(str, Enum):
 
 
 class Raw(OptionGroup, frozen=True):
-    """Raw pairs"""
+    """RawKV"""
 
     raw: Annotated[
-        bool, option("--raw/--no-raw", show_default=False, help="The store holds raw keys.")
+        bool,
+        option(
+            "--raw/--no-raw",
+            show_default=False,
+            help="Treat the store's data as RawKV instead of transactional.",
+        ),
     ] = False
     cf: Annotated[
         str | None,
-        option("--cf", metavar="FAMILY", help="Column family of raw keys; default: default."),
+        option(
+            "--cf",
+            metavar="FAMILY",
+            help="With --raw, the column family to read (default: the default CF).",
+        ),
     ] = None
 
     def family(self) -> str:
-        """The column family to read in raw mode; UsageError for --cf without --raw."""
+        """Return the column family to read in RawKV mode; raise UsageError for
+        --cf without --raw.
+        """
         if self.cf is not None and not self.raw:
-            raise UsageError(f"--cf {self.cf} is for raw stores only; add --raw, or leave --cf out")
+            raise UsageError(
+                f"--cf {self.cf} applies only to RawKV stores; add --raw, or remove --cf"
+            )
         return self.cf or "default"
 
 
 class RawOfVersion(Raw, frozen=True):
-    """Raw pairs"""
+    """RawKV"""
 
     api_version: Annotated[
         ApiVersionName | None,
-        option("--api-version", help="How raw pairs are laid out; default: what the store says."),
+        option(
+            "--api-version",
+            help="TiKV API version of the RawKV data (default: read from the store).",
+        ),
     ] = None
 
     @property
     def api_number(self) -> int | None:
-        """The API version's number, as stores and backups have it; None if none is given."""
+        """The API version as the number used in stores and backups, or None if not specified."""
         return None if self.api_version is None else list(ApiVersionName).index(self.api_version)

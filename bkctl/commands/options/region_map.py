@@ -1,4 +1,4 @@
-"""The option that says where the regions come from, and what it stands for."""
+"""Declare --region-map and --store-id, and load the selected Region map."""
 
 from __future__ import annotations
 
@@ -20,19 +20,26 @@ RegionMapFrom = Annotated[
     option(
         "--region-map",
         metavar="FILE|pd|store|none",
-        help="Regions: a file of PD's JSON, --pd itself, the store's own records, or one over all "
-        "keys.",
+        help=(
+            "Where to get the list of Regions. FILE is PD's JSON output, pd asks --pd, store "
+            "uses the store's own records, and none treats all keys as one Region."
+        ),
     ),
 ]
 StoreId = Annotated[
     int | None,
-    option("--store-id", metavar="ID", min=1, help="Which store this is; default: its own record."),
+    option(
+        "--store-id",
+        metavar="ID",
+        min=1,
+        help="ID of the TiKV store (default: the ID recorded in the store).",
+    ),
 ]
 
 
 @contextlib.contextmanager
 def naming_region_map(choice: str) -> Iterator[None]:
-    """Within the block, an error of the region map that cannot know its file names it."""
+    """Replace the generic "region map" prefix of errors in the block with the map's source."""
     try:
         yield
     except RegionMapError as e:
@@ -45,7 +52,10 @@ def naming_region_map(choice: str) -> Iterator[None]:
 def region_map_loader(
     choice: str, store_id: int | None = None, pd: str | None = None, tls: Tls | None = None
 ) -> Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]:
-    """Load the regions each time anew, as they are then; of a pipe, which ends, only once."""
+    """Return a function that reloads the Region map on every call.
+
+    A pipe can be read only once, so its map is cached.
+    """
     kept: list[tuple[RegionMap, list[Skipped]]] = []
 
     def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
@@ -66,10 +76,11 @@ def load_region_map(
     pd_urls: str | None = None,
     tls: Tls | None = None,
 ) -> tuple[RegionMap, list[Skipped]]:
-    """The regions that --region-map stands for, and those the store has a record of but no data.
+    """Load the Region map that --region-map selects; also return Regions recorded without data.
 
-    A file called `store`, `pd` or `none` is meant by `./store`. `store_id` None is the store's own.
-    Raises RegionMapError, SourceError, CorruptionError, or UsageError for `store` without a store.
+    A file called `store`, `pd` or `none` must be written like `./store`. If `store_id` is None, use
+    the store's own ID. Raise RegionMapError, SourceError or CorruptionError, or UsageError if
+    `store` is selected without a store or `pd` without a PD address.
     """
     from bkctl.regions import local_state, pd
     from bkctl.regions.region_map import RegionMap, whole_key_space
@@ -78,14 +89,14 @@ def load_region_map(
         return whole_key_space(), []
     if choice == "pd":
         if pd_urls is None:
-            raise UsageError("--region-map pd asks PD for the regions; give --pd URL")
+            raise UsageError("--region-map pd reads the Regions from PD; specify --pd URL")
         from bkctl.regions.pd_map import fetch_regions
 
         return RegionMap.build(fetch_regions(pd_urls, tls)), []
     if choice != "store":
         return RegionMap.build(pd.load(Path(choice))), []
     if source is None:
-        raise UsageError("--region-map store takes the regions from a store; give --db PATH")
+        raise UsageError("--region-map store reads the Regions from a store; specify --db PATH")
     own_id = source.ident.store_id if store_id is None else store_id
     local = local_state.load_regions(source.region_records(), own_id or None)
     return RegionMap.build(local.regions, "store"), local.skipped

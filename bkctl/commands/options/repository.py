@@ -1,4 +1,4 @@
-"""The options that say which repository is meant, which of its backups, and how long to wait."""
+"""Declare the options that select a repository and a store's backups, and the lock timeout."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ if TYPE_CHECKING:
 
 
 class Repository(OptionGroup, frozen=True):
-    """The repository"""
+    """Repository"""
 
     storage: Annotated[
         str | None,
         option(
-            "--storage", metavar="URL", help="The repository of backups, like local:///backups."
+            "--storage",
+            metavar="URL",
+            help=("URL of the backup repository, such as local:///backups or s3://bucket/prefix."),
         ),
     ] = None
 
@@ -34,7 +36,7 @@ class Repository(OptionGroup, frozen=True):
         return typed_storage(required("--storage", self.storage), cipher)
 
     def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:
-        """Open it for a while."""
+        """Return a context manager that opens the repository's storage."""
         from bkctl.storage.url import open_storage
 
         return open_storage(self.spec(cipher))
@@ -46,13 +48,16 @@ OfStore = Annotated[
         "--store-id",
         metavar="ID",
         min=1,
-        help="Of which store, where there are several; a backup's name needs none.",
+        help=(
+            "Use only the backups of this TiKV store. Needed if the repository has backups "
+            "of several stores, unless you name a backup."
+        ),
     ),
 ]
 
 
 class Backups(Repository, frozen=True):
-    """The repository"""
+    """Repository"""
 
     store_id: OfStore = None
 
@@ -71,6 +76,6 @@ WaitLock = Annotated[
         "--wait-others",
         metavar="SPAN",
         parser=_parse_span,
-        help="Wait that long, like 30m, for other runs that keep this one out of the repository.",
+        help="How long to wait if another bkctl run holds the repository lock, such as 30m.",
     ),
 ]

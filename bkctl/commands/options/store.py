@@ -1,4 +1,4 @@
-"""The options of commands that open stores: which ones, and how they are read."""
+"""Declare the options that select TiKV stores and control how they are read."""
 
 from __future__ import annotations
 
@@ -21,20 +21,24 @@ if TYPE_CHECKING:
 
 
 class Recovery(str, Enum):
-    """What to do about a damaged tail of the store's MANIFEST or write-ahead log."""
+    """How to handle a corrupt tail of the store's MANIFEST or WAL."""
 
     STRICT = "strict"
     POINT_IN_TIME = "point-in-time"
 
 
 class SourceAccess(OptionGroup, frozen=True):
-    """How stores are read"""
+    """Reading stores"""
 
     allow_minority: Annotated[
         bool,
         option(
             "--allow-minority",
-            help="Include regions with fewer than a majority of voters available.",
+            help=(
+                "Include Regions without a Raft quorum, which may be missing recent writes. "
+                "A quorum is a majority of the Region's voters among the stores that are "
+                "read."
+            ),
         ),
         COMPARED,
     ] = False
@@ -42,8 +46,10 @@ class SourceAccess(OptionGroup, frozen=True):
         RaftLogMode,
         option(
             "--raft-log",
-            help="How much raft log to apply: what is known as committed, all there is, or "
-            "nothing.",
+            help=(
+                "Which Raft log entries to apply when reading a store: those known to be "
+                "committed, all, or none (ignore)."
+            ),
         ),
         COMPARED,
     ] = RaftLogMode.COMMITTED
@@ -52,17 +58,30 @@ class SourceAccess(OptionGroup, frozen=True):
         option(
             "--raft-dir",
             metavar="PATH",
-            help="Where the raft log is (raft-engine/ or raft/), if not in the data directory.",
+            help=(
+                "Raft log directory (raft-engine/ or raft/), if it is outside the TiKV data "
+                "directory."
+            ),
         ),
     ] = None
     wal_dir: Annotated[
         Path | None,
-        option("--wal-dir", metavar="PATH", help="Where the write-ahead logs are, if not in --db."),
+        option(
+            "--wal-dir",
+            metavar="PATH",
+            help="RocksDB write-ahead log (WAL) directory, if it is outside --db.",
+        ),
     ] = None
     work_dir: WorkDir = None
     recovery: Annotated[
         Recovery,
-        option("--recovery", help="Refuse a damaged end of log, or take what lies before it."),
+        option(
+            "--recovery",
+            help=(
+                "How to handle a corrupt end of the WAL or MANIFEST: fail (strict), or use the "
+                "records before it (point-in-time)."
+            ),
+        ),
         COMPARED,
     ] = Recovery.STRICT
     master_key: Annotated[
@@ -70,8 +89,10 @@ class SourceAccess(OptionGroup, frozen=True):
         option(
             "--master-key",
             metavar="FILE",
-            help="The master key of a store encrypted at rest; default: where last_tikv.toml has "
-            "it.",
+            help=(
+                "Master key file of a store that is encrypted at rest. Default: the path in "
+                "the store's last_tikv.toml."
+            ),
         ),
     ] = None
 
@@ -84,9 +105,9 @@ class SourceAccess(OptionGroup, frozen=True):
         salvages: bool = False,
         store_id: int | None = None,
     ) -> list[SourceOptions]:
-        """How to open stores that an option called `name` has; none where it has none.
+        """Return the `SourceOptions` for each path in `stores`, expanding glob patterns.
 
-        Texts may be patterns.
+        `name` is the option that supplied the paths, for use in messages.
         """
         from bkctl.store.open_store import SourceOptions
 
@@ -94,7 +115,10 @@ class SourceAccess(OptionGroup, frozen=True):
         paths = [store for path in paths for store in _stores_at(name, path)]
         for option_name, given in (("--wal-dir", self.wal_dir), ("--raft-dir", self.raft_dir)):
             if given is not None and len(paths) > 1:
-                raise UsageError(f"{option_name} is one store's; it cannot go with several {name}")
+                raise UsageError(
+                    f"{option_name} applies to a single store and cannot be used with several "
+                    f"{name} stores"
+                )
         return [
             SourceOptions(
                 path,
@@ -118,41 +142,48 @@ Dbs = Annotated[
     option(
         "--db",
         metavar="PATH",
-        help="The store: a TiKV data directory, its db/, or any RocksDB directory for --raw. Given "
-        "more than once, or as a pattern ('DIR/tikv*'): the stores of one cluster.",
+        help=(
+            "TiKV data directory to read. Its db/ subdirectory also works, or any RocksDB "
+            "directory with --raw. To read several stores of one cluster, repeat the option "
+            "or use a pattern ('DIR/tikv*')."
+        ),
     ),
 ]
 
 
 More = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[PATH]...", help="More of --db: what a pattern without quotes gives."),
+    typer.Argument(
+        metavar="[PATH]...",
+        help="Additional store directories, so that an unquoted --db /mnt/tikv* works.",
+    ),
 ]
 
 
 def check_region_map(choice: str) -> None:
-    """Raise UsageError for a --region-map that cannot be that of several stores."""
+    """Raise UsageError unless --region-map is `store`, which reading several stores requires."""
     if choice != "store":
         raise UsageError(
-            "the regions of several stores are those of their own records; give --region-map store"
+            "with several stores, Regions must come from the stores' own records; specify "
+            "--region-map store"
         )
 
 
 def _stores_at(name: str, path: Path) -> list[Path]:
-    """The path, or the stores in it, if it is a folder of such."""
+    """Return the stores inside `path` if it is a directory of stores, otherwise `[path]`."""
     from bkctl.store.datadir.layout import stores_in
 
     if not (found := stores_in(path)):
         return [path]
     shown = ", ".join(each.name for each in found)
-    notify(f"{name} {path}: holds {len(found)} stores, which are taken as one cluster: {shown}")
+    notify(f"{name} {path}: contains {len(found)} stores, which are read as one cluster: {shown}")
     return found
 
 
 def _matches(name: str, text: str | Path) -> list[Path]:
-    """The path, or all directories that a pattern matches; UsageError for none."""
+    """Expand a path or glob pattern into directories; raise UsageError if nothing matches."""
     if text == "":
-        raise UsageError(f"{name} is empty; give the TiKV data directory")
+        raise UsageError(f"{name} is empty; specify the TiKV data directory")
     if isinstance(text, Path) or not glob.has_magic(text) or Path(text).exists():
         return [Path(text)]
     found = [Path(each) for each in sorted(glob.glob(text)) if Path(each).is_dir()]

@@ -1,4 +1,4 @@
-"""The option of commands that know TiDB's tables: which of them."""
+"""Declare --filter, which selects TiDB tables."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ Filter = Annotated[
     option(
         "--filter",
         metavar="DB.TABLE",
-        help="Only matching tables, in br's syntax: 'db.*', '!db.log_*', '/^a/./b$/', @FILE. Of "
-        "several the last that fits decides.",
+        help=(
+            "Include only tables that match this pattern, such as 'shop.*'. Uses br's "
+            "syntax: 'db.*', '!db.log_*', '/^a/./b$/', @FILE. If repeated, the last matching "
+            "pattern wins."
+        ),
     ),
 ]
 
 
 def table_filter(rules: list[str] | None) -> TableFilter | None:
-    """What the rules say; None without any. UsageError for one that is none."""
+    """Parse the --filter rules, or return None without any. Raise UsageError for an invalid one."""
     if not rules:
         return None
     from bkctl.tidb.table_filter import TableFilter

@@ -1,4 +1,4 @@
-"""The options that say of which time data is taken, and since when."""
+"""Declare --start-ts and --end-ts, which set a backup's time range."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from bkctl.ui.terminal import log
 
 
 class Window(OptionGroup, frozen=True, dict=True):
-    """Time"""
+    """Time range"""
 
     start_ts: Annotated[
         int | None,
@@ -25,8 +25,11 @@ class Window(OptionGroup, frozen=True, dict=True):
             "--start-ts",
             metavar="TS",
             parser=parse_ts,
-            help="Take what changed after this: TSO, RFC 3339 time, now or -15m; 0, the default: "
-            "all.",
+            help=(
+                "Back up only changes committed after this time. Accepts a TSO, an RFC 3339 "
+                "time, now, or a relative time such as -15m. The default, 0, takes a full "
+                "backup."
+            ),
         ),
     ] = None
     end_ts: Annotated[
@@ -35,59 +38,65 @@ class Window(OptionGroup, frozen=True, dict=True):
             "--end-ts",
             metavar="TS",
             parser=parse_ts,
-            help="Take the data as of this: TSO, RFC 3339 time, now (the default) or -15m.",
+            help=(
+                "Back up the data as of this time (default: now). Accepts a TSO, an RFC 3339 "
+                "time, now, or a relative time such as -15m."
+            ),
         ),
     ] = None
 
     @property
     def start(self) -> int:
-        """Where it begins; 0 for all."""
+        """The start timestamp, or 0 for a full backup."""
         return int(self.start_ts or 0)
 
     @cached_property
     def end(self) -> int:
-        """Where it ends: now, the moment that this is asked for first, if nothing is said."""
+        """The end timestamp. Without --end-ts, it is the time at which this is first read."""
         return parse_timestamp("now") if self.end_ts is None else int(self.end_ts)
 
     @property
     def ends_by_clock(self) -> bool:
-        """Whether this machine's clock tells the end."""
+        """Whether the end timestamp is derived from this machine's clock."""
         return self.end_ts is None or isinstance(self.end_ts, FromClock)
 
     def check(self) -> None:
-        """Raise UsageError unless it begins at its end or before."""
+        """Raise UsageError if the start timestamp is later than the end timestamp."""
         if self.start > self.end:
             raise UsageError(
-                f"--start-ts {self.start} ({format_ts(self.start)}) lies after "
-                f"--end-ts {self.end} ({format_ts(self.end)})"
+                f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts "
+                f"{self.end} ({format_ts(self.end)})"
             )
 
     def warn_of_future(self) -> None:
-        """Warn of an end that has not come yet: commits up to it may follow.
+        """Warn if the end timestamp is in the future, since earlier commits may still arrive.
 
-        The largest TSO is no time, but TiKV's word for all that there is.
+        The maximum TSO is exempt: TiKV uses it to mean "all data".
         """
         now = time.time()
         if self.end != MAX_TSO and is_ahead(self.end, now):
             log.warning(
                 "future_end",
-                f"--end-ts {self.end} ({format_ts(self.end)}) has not come yet: it is "
-                f"{format_ts(compose(int(now * 1000)))} by this machine's clock; what is committed "
-                "until then is not in this backup, and --incremental does not build on it",
+                (
+                    f"--end-ts {self.end} ({format_ts(self.end)}) is in the future: this machine's "
+                    f"clock shows {format_ts(compose(int(now * 1000)))}. Later commits will be "
+                    "missing from this backup, and --incremental will not use it as a base"
+                ),
             )
 
 
 def check_clock(stores: Iterable[Path]) -> None:
-    """Raise UsageError where a store was written to after now: what came last would be left out.
+    """Raise UsageError if a store's last write is later than this machine's clock.
 
-    A machine that only looks after a dead store may have its clock wrong.
+    A backup as of "now" would then omit the newest data. This happens when an offline store is read
+    on a machine with a wrong clock.
     """
     now = time.time()
     for path in stores:
         written = compose(max(0, int(last_write(path) * 1000)))
         if is_ahead(written, now):
             raise UsageError(
-                f"{path}: was written to at {format_ts(written)}, and it is only "
-                f"{format_ts(compose(int(now * 1000)))} by this machine's clock; set the clock, or "
-                "give --end-ts as a time"
+                f"{path}: the store was last written at {format_ts(written)}, but this machine's "
+                f"clock shows only {format_ts(compose(int(now * 1000)))}. Correct the clock, or "
+                "specify an absolute time with --end-ts (--at for export)"
             )

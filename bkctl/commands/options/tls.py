@@ -1,4 +1,4 @@
-"""The options that say how a living cluster is spoken to."""
+"""Declare the TLS options for connections to PD and TiKV."""
 
 from __future__ import annotations
 
@@ -15,15 +15,27 @@ class TlsOptions(OptionGroup, frozen=True):
 
     ca: Annotated[
         Path | None,
-        option("--ca", metavar="FILE", help="TLS to the cluster: the CA's certificate, in PEM."),
+        option(
+            "--ca", metavar="FILE", help="CA certificate (PEM) for TLS connections to PD and TiKV."
+        ),
     ] = None
     cert: Annotated[
-        Path | None, option("--cert", metavar="FILE", help="TLS: the certificate to show, in PEM.")
+        Path | None,
+        option(
+            "--cert",
+            metavar="FILE",
+            help="Client certificate (PEM) for TLS connections to PD and TiKV.",
+        ),
     ] = None
     key: Annotated[
-        Path | None, option("--key", metavar="FILE", help="TLS: the private key of --cert.")
+        Path | None,
+        option(
+            "--key",
+            metavar="FILE",
+            help="Private key (PEM) of the TLS client certificate in --cert.",
+        ),
     ] = None
 
     def make(self) -> security.Tls | None:
-        """What they say, None for plain connections; UsageError."""
+        """Return the TLS settings, or None without TLS. Raise UsageError for unusable files."""
         return security.make_tls(self.ca, self.cert, self.key)

@@ -1,4 +1,4 @@
-"""How keys are written on the command line."""
+"""Parse keys that are written on the command line."""
 
 from __future__ import annotations
 
@@ -21,18 +21,22 @@ class KeyFormat(str, Enum):
 
 
 def is_named(text: str, key_format: KeyFormat | str) -> bool:
-    """Whether a key is written by the name of its table, which `NamedKeys` reads."""
+    """Return whether a key uses a table name, and so must be resolved by `NamedKeys`."""
     return "." in text and KeyFormat(key_format) in (KeyFormat.HEX, KeyFormat.TABLE)
 
 
 def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
-    """The key that `text` means; UsageError if it is not of the format.
+    """Parse `text` into a user key, or raise UsageError if it does not match the format.
 
-    hex: two digits a byte, of either case, or what `table` means; an encoded key, as region maps
-    and pd-ctl have them, is taken for the key that it is of, and a notice says so. escaped: text
-    in which a backslash begins an escape, as tikv-ctl prints keys: \\xNN, \\NNN (octal), \\n \\r
-    \\t \\a \\b \\f \\v \\" \\' or \\\\. raw: the text's bytes. table: as bkctl shows TiDB's keys,
-    like t100, t100_r625 or t100_i2_0380.
+    hex: two digits per byte in either case, or the `table` format. An encoded key, as found in
+    Region maps and pd-ctl output, is decoded with a notice.
+
+    escaped: text with backslash escapes, as tikv-ctl prints keys: \\xNN, \\NNN (octal), \\n \\r \\t
+    \\a \\b \\f \\v \\" \\' or \\\\.
+
+    raw: the bytes of the text.
+
+    table: a TiDB key as bkctl prints it, such as t100, t100_r625 or t100_i2_0380.
     """
     key_format = KeyFormat(key_format)
     if key_format is KeyFormat.RAW:
@@ -45,26 +49,31 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
     if (raw_key := parse_written(text)) is not None:
         return raw_key
     if key_format is KeyFormat.TABLE and text:
-        raise UsageError(f"{text!a} is no key of a table; write t100, t100_r625 or t100_i2_0380")
+        raise UsageError(
+            f"{text!a} is not a table key; write it like t100, t100_r625 or t100_i2_0380"
+        )
     digits = text[2:] if text[:2] in ("0x", "0X") else text
     if not _HEX.fullmatch(digits):
         raise UsageError(
-            f"{text!a} is no hexadecimal key (two digits a byte), nor one like t100_r625; "
-            "for keys written as text see --key-format"
+            f"{text!a} is not a hexadecimal key (two digits per byte) or a table key like "
+            "t100_r625; for keys written as text, see --key-format"
         )
     return _decoded(bytes.fromhex(digits))
 
 
 def _decoded(key: bytes) -> bytes:
-    """The key that an encoded one is of; any other as it is."""
+    """Decode `key` if it is a valid encoded key, and log a notice; otherwise return it as is."""
     try:
         raw_key = decode(key)
     except CorruptionError:
         return key
     log.info(
         "encoded_key",
-        f"key {key.hex().upper()} is an encoded one; what counts is key {raw_key.hex().upper()}, "
-        "which it is of; for one that only looks like it, use --key-format escaped",
+        (
+            f"key {key.hex().upper()} looks like an encoded key, so the decoded key "
+            f"{raw_key.hex().upper()} is used instead. To prevent decoding, write it with "
+            "--key-format escaped"
+        ),
     )
     return raw_key
 
@@ -95,5 +104,6 @@ def _unescape(match: re.Match[bytes]) -> bytes:
             return bytes([number])
     shown = os.fsdecode(match[0])
     raise UsageError(
-        f"{ascii(shown)[1:-1]} is no escape; write \\xNN, \\NNN in octal up to \\377, \\n or \\\\"
+        f"{ascii(shown)[1:-1]} is not a valid escape sequence; write \\xNN, \\NNN in octal up to "
+        "\\377, \\n or \\\\"
     )

@@ -1,7 +1,7 @@
-"""What the values of options mean, where that is plain.
+"""Convert simple option values without loading pydantic.
 
-Typer has pydantic find it out, which takes longer to load than many a command to run. Here the
-usual values are understood at once. All others are left to Typer, and so is saying what is wrong.
+Typer converts values with pydantic, which takes longer to import than many commands take to run.
+This module handles the common cases, and leaves unusual and invalid values to Typer.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ _MAX_DIGITS = 18
 
 
 def understand(parameter: Any) -> Any:
-    """Have a parameter of Typer's ask here first; gives the parameter."""
-    parameter.get_runtime_param = _Plain
+    """Make a Typer parameter try this module's fast conversion first, and return it."""
+    parameter.get_runtime_param = _FastCoercion
     if getattr(parameter, "multiple", False):
-        parameter.split_envvar_value = _several
+        parameter.split_envvar_value = _split_variable
     return parameter
 
 
-def _several(text: str) -> list[str]:
-    """The values in a variable, with blanks between them; a path with blanks is one."""
+def _split_variable(text: str) -> list[str]:
+    """Split an environment variable's value at whitespace, unless it is an existing path."""
     return [text] if os.path.exists(text) else text.split()
 
 
-class _Plain:
-    """Stands where Typer has what it calls a parameter's runtime coercion."""
+class _FastCoercion:
+    """A replacement for Typer's runtime coercion object that tries the fast conversion first."""
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
-        """The value as the command gets it."""
+        """Convert a raw option value to its declared type, falling back to Typer."""
         is_list = param.multiple or param.nargs == -1
         if value is None:
             return () if is_list else None
@@ -42,10 +42,10 @@ class _Plain:
         kind = param.type_descriptor.annotation
         if is_list and isinstance(value, list | tuple):
             (kind,) = kind.__args__
-            found = [_meaning(each, kind, info) for each in value]
+            found = [_convert(each, kind, info) for each in value]
             is_plain = None not in found
         else:
-            found = _meaning(value, kind, info)
+            found = _convert(value, kind, info)
             is_plain = found is not None
         if is_plain:
             return found
@@ -54,13 +54,13 @@ class _Plain:
         except typer.BadParameter as e:
             bad = value
             if is_list and isinstance(value, list | tuple):
-                bad = next(each for each in value if _meaning(each, kind, info) is None)
-            e.message = _wrong(bad, kind, info) or e.message
+                bad = next(each for each in value if _convert(each, kind, info) is None)
+            e.message = _describe_invalid(bad, kind, info) or e.message
             raise
 
 
-def _meaning(value: Any, kind: Any, info: Any) -> Any:
-    """What a value means for an option of a kind; None where that is not plain."""
+def _convert(value: Any, kind: Any, info: Any) -> Any:
+    """Convert `value` to type `kind`, or return None if Typer has to handle it."""
     if info.parser is not None:
         return info.parser(value)
     if kind is str:
@@ -72,21 +72,22 @@ def _meaning(value: Any, kind: Any, info: Any) -> Any:
     if kind is int:
         return _number(value, info)
     if kind is Path:
-        # One that may not be read is complained of.
+        # Leave an unreadable path to Typer, which reports the error.
         return Path(value) if os.access(value, os.R_OK) or not os.path.exists(value) else None
     return None
 
 
-def _wrong(value: Any, kind: Any, info: Any) -> str:
-    """What is wrong with a value, where it can be said more plainly than Typer does."""
+def _describe_invalid(value: Any, kind: Any, info: Any) -> str:
+    """Return a clearer message than Typer's for an invalid value, or "" if there is none."""
     shown = ascii(str(value)[:60])
     if isinstance(kind, type) and issubclass(kind, Enum):
-        return f"{shown} is none of {', '.join(str(each.value) for each in kind)}"
+        return f"{shown} is not one of {', '.join(str(each.value) for each in kind)}"
     if kind is bool:
         return f"{shown} is neither true nor false"
     if kind is int:
         most = " or more" if info.max is None else f" to {info.max}"
-        return f"{shown} is no whole number" + ("" if info.min is None else f", {info.min}{most}")
+        limits = "" if info.min is None else f" ({info.min}{most})"
+        return f"{shown} is not a valid integer{limits}"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""What the texts of options mean that are amounts: sizes, rates and spans of time."""
+"""Parse option values that are sizes, rates or durations."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from bkctl.codec.duration import parse_duration
 from bkctl.codec.size import parse_size
 from bkctl.errors import UsageError
 
-# Nobody wants less; who gives less thinks of br's --ratelimit, which is in MiB.
+# A lower rate is almost certainly a confusion with br's --ratelimit, which is in MiB.
 _LEAST_RATE = 1024
 
 
 def size(name: str, text: str) -> int:
-    """The bytes that an option's text means, at least 1; UsageError naming the option."""
+    """Parse a size into bytes (at least 1), or raise UsageError that names option `name`."""
     try:
         found = parse_size(text)
     except UsageError as e:
         raise UsageError(f"{name}: {e}") from None
     if found < 1:
-        raise UsageError(f"{name}: it must be at least 1 byte")
+        raise UsageError(f"{name}: the size must be at least 1 byte")
     return found
 
 
 def rate(name: str, text: str | None) -> int | None:
-    """The bytes a second that an option's text means, None for no bound; UsageError naming it."""
+    """Parse a rate into bytes per second (None if unlimited), or raise UsageError for `name`."""
     if text is None:
         return None
     found = size(name, text)
     if found < _LEAST_RATE:
-        raise UsageError(f"{name}: {found} bytes a second are too few; write it like 50MiB")
+        raise UsageError(f"{name}: {found} bytes per second is too low; add a unit, as in 50MiB")
     return found
 
 
 def duration(name: str, text: str) -> int:
-    """The seconds that an option's text means; UsageError naming the option."""
+    """Parse a duration into seconds, or raise UsageError that names option `name`."""
     try:
         return parse_duration(text)
     except UsageError as e:

@@ -1,4 +1,4 @@
-"""Storage URLs that were typed: as `br` does, options that mean nothing here are passed over."""
+"""Parse storage URLs from the user. Like `br`, ignore URL parameters that do not apply."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def typed_storage(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:
-    """Read a URL, and say which of its options are passed over. Raises UsageError."""
+    """Parse a storage URL and warn about ignored parameters. Raise UsageError if it is invalid."""
     from bkctl.storage.url import parse_storage
 
     spec = parse_storage(url)
     for name in spec.passed_over:
-        message = f"{spec.display}: {name} is no option here, and passed over"
+        message = f"{spec.display}: ignoring the unsupported URL parameter {name}"
         log.warning("storage_option", message)
     return replace(spec, meta_cipher=meta_cipher)

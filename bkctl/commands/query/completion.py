@@ -1,7 +1,6 @@
-"""`bkctl completion`: what makes a shell complete bkctl's commands, options and values.
+"""`bkctl completion`: prints a shell script for tab completion of commands, options and values.
 
-The script that is printed asks `bkctl __complete` at each Tab; see
-`bkctl.commands.query.completion_candidates`.
+The script runs `bkctl __complete` on each Tab; see `bkctl.commands.query.completion_candidates`.
 """
 
 from __future__ import annotations
@@ -14,21 +13,21 @@ import typer
 from bkctl.commands.options.output import ConfigOptions
 
 HELP = """\
-Completed are commands, options, their values where there is a choice, and names of backups where
-the repository is a local directory. Nothing is installed: the script goes to stdout.
+The script completes commands, options, option values with fixed choices, and backup names in a
+local repository. Nothing is installed: the script is printed on stdout.
 
 \b
 Example:
-  source <(bkctl completion bash)        in ~/.bashrc
-  source <(bkctl completion zsh)         in ~/.zshrc, behind compinit
-  bkctl completion fish | source         in ~/.config/fish/config.fish
+  source <(bkctl completion bash)        # in ~/.bashrc
+  source <(bkctl completion zsh)         # in ~/.zshrc, after compinit
+  bkctl completion fish | source         # in ~/.config/fish/config.fish
 
 \b
-Exit codes: 0 printed; 2 no such shell.
+Exit codes: 0 success; 2 unsupported shell.
 """
 
-# What is typed comes as it stands: bash splits words at : and =, so it gives the line and the part
-# of it that it will replace. Without a candidate, names of files are offered.
+# bash splits words at : and =, so the script passes the unsplit line and the part that bash will
+# replace. If there is no candidate, the shell offers file names.
 _BASH = """\
 _bkctl() {
     mapfile -t COMPREPLY < <(
@@ -65,7 +64,7 @@ complete -c bkctl -k -f -a '(__bkctl_complete)'
 
 
 class Shell(str, Enum):
-    """The shells that can complete."""
+    """The shells for which bkctl has a completion script."""
 
     BASH = "bash"
     ZSH = "zsh"
@@ -77,8 +76,10 @@ _SCRIPTS = {Shell.BASH: _BASH, Shell.ZSH: _ZSH, Shell.FISH: _FISH}
 
 def completion(
     *,
-    shell: Annotated[Shell, typer.Argument(help="Whose script to print.")],
+    shell: Annotated[
+        Shell, typer.Argument(help="Shell to print the completion script for: bash, zsh or fish.")
+    ],
     settings: ConfigOptions,
 ) -> None:
-    """Print a shell's script."""
+    """Print the completion script for a shell."""
     typer.echo(_SCRIPTS[shell], nl=False)

@@ -1,10 +1,10 @@
-"""What may stand where the cursor is: the answer to `bkctl __complete`, which shells ask.
+"""Compute tab completion candidates for `bkctl __complete`, which the shell scripts call.
 
-    bkctl __complete bash REPLACED LINE      the line up to the cursor, and what bash will replace
-    bkctl __complete zsh|fish WORD...        the words behind `bkctl`; the last one is begun
+    bkctl __complete bash REPLACED LINE    the text bash will replace, and the line up to the cursor
+    bkctl __complete zsh|fish WORD...      the words after `bkctl`; the last one is incomplete
 
-A candidate a line, with what it is for as the shell wants it; none where names of files fit, or
-anything. No network is asked, and nothing is ever complained of.
+The output has one candidate per line, with a description in the shell's format. It is empty where a
+file name or any value is allowed. Completion never uses the network and never reports errors.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from bkctl.commands.framework.config_file import setting_in_file
 from bkctl.errors import BkctlError
 from bkctl.repository.backupmeta.names import META_NAME
 
-# A name that means itself in every shell; others have to be typed.
+# Names that need no quoting in any shell. Other names are not offered.
 _PLAIN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*")
-# In `FILE|pd|store|none`, what is meant literally.
+# The literal choices in a metavar such as `FILE|pd|store|none`.
 _LITERAL = re.compile(r"[a-z]+")
 _VALUES = {
     "CODEC": ("zstd", "lz4", "snappy", "none"),
@@ -32,11 +32,14 @@ _VALUES = {
 _MAX_FOLDERS = 10_000
 
 Candidate = tuple[str, str]
-"""What to type, and what it is for."""
+"""A completion value and its description."""
 
 
 def answer(ctx: Any, group: Any, arguments: Sequence[str]) -> str:
-    """The lines for a shell; `group` is the program, `arguments` are what stands above."""
+    """Return the completion candidates as text in the requesting shell's format.
+
+    `group` is the top-level command, and `arguments` are the words after `__complete`.
+    """
     shell, *words = arguments or [""]
     replaced = ""
     if shell == "bash":
@@ -54,7 +57,7 @@ def answer(ctx: Any, group: Any, arguments: Sequence[str]) -> str:
 
 
 def _split(line: str) -> list[str]:
-    """A command line's words; the last one, which is begun, may lack its closing quote."""
+    """Split a command line into words. The last word may be missing its closing quote."""
     for ending in ("", '"', "'", "\\"):
         try:
             words = shlex.split(line + ending)
@@ -65,18 +68,18 @@ def _split(line: str) -> list[str]:
 
 
 def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidate]:
-    """All that fits where the last word stands, whatever is typed of it."""
+    """Yield every candidate for the last word's position, without filtering by its prefix."""
     command, given = _command_of(ctx, group, words[:-1])
-    begun = words[-1]
+    current = words[-1]
     parameters = command.get_params(ctx)
     before = given[-1] if given else ""
-    option, _, _ = begun.partition("=")
-    if "=" in begun and (parameter := _option(parameters, option)) is not None:
+    option, _, _ = current.partition("=")
+    if "=" in current and (parameter := _option(parameters, option)) is not None:
         values = _values(command, parameter, words)
         yield from ((f"{option}={value}", purpose) for value, purpose in values)
     elif "=" not in before and _takes_value(parameter := _option(parameters, before)):
         yield from _values(command, parameter, words)
-    elif begun.startswith("-"):
+    elif current.startswith("-"):
         yield from _options(parameters, given)
     elif command is group:
         yield from group.purposes()
@@ -87,7 +90,7 @@ def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidat
 
 
 def _command_of(ctx: Any, group: Any, words: Sequence[str]) -> tuple[Any, Sequence[str]]:
-    """The command that the words name, and those behind it; the group and all if none does."""
+    """Return the command named in `words` and the words after it, or `group` and all words."""
     parameters, value_of = group.get_params(ctx), None
     for position, word in enumerate(words):
         if value_of is None and word in group.list_commands(ctx):
@@ -121,7 +124,7 @@ def _purpose(parameter: Any) -> str:
 
 
 def _values(command: Any, parameter: Any, words: Sequence[str]) -> Iterator[Candidate]:
-    """The values to choose from; none where any would do."""
+    """Yield the possible values of a parameter, or nothing if it accepts any value."""
     descriptor = getattr(parameter, "type_descriptor", None)
     kind = descriptor.annotation if descriptor else None
     metavar = (parameter.metavar or "").strip("[].")
@@ -130,17 +133,20 @@ def _values(command: Any, parameter: Any, words: Sequence[str]) -> Iterator[Cand
     elif metavar == "NAME":
         if "latest" in _purpose(parameter):
             yield "latest", "the newest complete backup"
-        # What is made anew has a name of its own, or that of one to take up.
-        is_made = parameter.param_type_name == "option" and command.name in ("backup", "merge")
-        is_whole = not (is_made or command.name == "seal")
-        yield from ((name, "") for name in _backups(command.name, words, is_whole))
+        # When creating or sealing a backup, only the name of an unfinished one is useful.
+        creates_backup = parameter.param_type_name == "option" and command.name in (
+            "backup",
+            "merge",
+        )
+        is_complete = not (creates_backup or command.name == "seal")
+        yield from ((name, "") for name in _backups(command.name, words, is_complete))
     else:
         literal = _VALUES.get(metavar) or filter(_LITERAL.fullmatch, metavar.split("|"))
         yield from ((value, "") for value in literal)
 
 
-def _backups(command: str, words: Sequence[str], is_whole: bool) -> list[str]:
-    """The names of whole backups, or of unfinished ones, in a local repository; newest first."""
+def _backups(command: str, words: Sequence[str], is_complete: bool) -> list[str]:
+    """Return the names of complete (or else unfinished) local backups, newest first."""
     url = _given("--storage", words) or os.environ.get("BKCTL_STORAGE")
     try:
         if url is None:
@@ -152,17 +158,17 @@ def _backups(command: str, words: Sequence[str], is_whole: bool) -> list[str]:
         with os.scandir(place) as entries:
             names = [entry.name for entry, _ in zip(entries, range(_MAX_FOLDERS), strict=False)]
     except (BkctlError, OSError, ValueError):
-        return []  # the command itself will say what is wrong
+        return []  # the command itself will report the error
     return [
         name
         for name in sorted(filter(_PLAIN.fullmatch, names), reverse=True)
         if os.path.isdir(os.path.join(place, name))
-        and os.path.exists(os.path.join(place, name, META_NAME)) == is_whole
+        and os.path.exists(os.path.join(place, name, META_NAME)) == is_complete
     ]
 
 
 def _given(option: str, words: Sequence[str]) -> str | None:
-    """An option's value on the command line."""
+    """Return an option's value from the typed words, or None if it is absent."""
     for position, word in enumerate(words[:-1]):
         name, equals, value = word.partition("=")
         if name == option:

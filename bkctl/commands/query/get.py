@@ -1,4 +1,4 @@
-"""`bkctl get`: one key out of a backup."""
+"""`bkctl get`: reads one key from a backup."""
 
 from __future__ import annotations
 
@@ -29,17 +29,18 @@ if TYPE_CHECKING:
     from bkctl.repository.read.row_decoder import Entry
 
 HELP = """\
-The key as it was at the backup's end, an incremental one being read with all it builds on. Which
-backup: its name, latest (the default), or --at TS for the newest that ends there or before. Only
-the blocks are read that the key is in, and their checksums verified.
+Prints the key's value as of the backup's end. An incremental backup is read together with its base
+backups. Select the backup by NAME, with latest (the default), or with --at TS for the newest backup
+that ends at or before TS. Only the blocks that contain the key are read, and their checksums are
+verified.
 
-KEY is hexadecimal, or one of TiDB's as bkctl shows them: t100_r625 is row 625 of table 100, and so
-is shop.orders_r625 if that was its name then. For others see --key-format. A raw key of API V2
-begins with 72 and the three bytes of its keyspace. A table's row is shown by its columns;
---value-only writes what is stored.
+KEY is hexadecimal, or a TiDB key as bkctl prints it: t100_r625 is row 625 of table 100, and so is
+shop.orders_r625 if the table had that name in the backup. For other formats, see --key-format. An
+API V2 RawKV key starts with 72 and the three bytes of its keyspace ID. A table row is shown as
+columns; --value-only writes the stored bytes.
 
-What is not found was deleted (an incremental backup says so), had expired, or was not there; of a
-key that is not covered no backup of the chain can tell.
+A key that is not found was deleted (an incremental backup reports this), had expired, or never
+existed. If no backup in the chain covers the key, its state is unknown.
 
 \b
 Example:
@@ -48,37 +49,48 @@ Example:
   bkctl get 'a\\x00b' --key-format escaped --storage /backups --value-only > value
 
 \b
-Exit codes: 0 found; 1 not found (stderr and --json say how), or failed (--json
-prints nothing); 2 no such backup, bad option; 3 not covered; 5 the backup is damaged;
-129/130/143 interrupted.
+Exit codes: 0 found; 1 not found (stderr and --json say why), or failure (--json
+prints nothing); 2 no such backup, or invalid option; 3 the backup does not cover
+the key; 5 the backup is corrupt; 129/130/143 interrupted.
 """
 NOT_FOUND, NOT_COVERED = 1, 3
 
-Key = Annotated[str, typer.Argument(metavar="KEY", help="The raw user key.")]
+Key = Annotated[
+    str,
+    typer.Argument(
+        metavar="KEY", help="Key to read, in hexadecimal or as a TiDB key such as shop.orders_r625."
+    ),
+]
 
 
 class BackupChoice(Backups, frozen=True):
-    """The repository"""
+    """Repository"""
 
     at: Annotated[
         int | None,
-        option("--at", metavar="TS", parser=parse_ts, help="The newest backup up to this time."),
+        option(
+            "--at",
+            metavar="TS",
+            parser=parse_ts,
+            help="Use the newest backup that ends at or before this time.",
+        ),
     ] = None
 
 
 Backup = Annotated[
-    str | None, typer.Argument(metavar="[NAME]", help="The backup; default: latest.")
+    str | None,
+    typer.Argument(metavar="[NAME]", help="Name of the backup to read (default: latest)."),
 ]
 FormatOfKey = Annotated[
     KeyFormat,
-    option("--key-format", help="How the key is written; escaped is like a\\x00b."),
+    option("--key-format", help="Format of the KEY argument. An escaped key looks like a\\x00b."),
 ]
 Keyspace = Annotated[
     str | None,
-    option("--keyspace", metavar="ID", help="API V2: KEY is one of this keyspace."),
+    option("--keyspace", metavar="ID", help="Look up KEY in the API V2 keyspace with this ID."),
 ]
 ValueOnly = Annotated[
-    bool, option("--value-only", help="Write the value's bytes to stdout, nothing else.")
+    bool, option("--value-only", help="Write only the raw bytes of the value to stdout.")
 ]
 
 
@@ -93,18 +105,18 @@ def get(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Read a key and say what is known of it."""
+    """Read one key from a backup, and print its value or why it was not found."""
     from bkctl.repository.read.chain_reader import KeyState, open_chain
     from bkctl.ui.reports import key_values as answers
 
     if output.json and value_only:
-        raise UsageError("--json and --value-only exclude each other")
+        raise UsageError("--json and --value-only cannot be used together; specify only one")
     check_choice(backup, backups.at)
     raw_key = b""
     if has_name := is_named(key, key_format):
         check_no_keyspace(keyspace)
     elif not (raw_key := parse_key(key, key_format)):
-        raise UsageError("KEY is empty; no key is")
+        raise UsageError("KEY is empty; specify the key to read")
     cipher = encryption.cipher()
     with backups.open(cipher) as storage:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
@@ -133,31 +145,34 @@ def get(
 
 
 def check_choice(backup: str | None, at: int | None) -> None:
-    """Raise UsageError where a backup is chosen in two ways, or nothing of it may be shown."""
+    """Raise UsageError if both NAME and --at are set, or if --redact would hide the output."""
     if backup is not None and at is not None:
-        raise UsageError("NAME and --at exclude each other; give one of them")
+        raise UsageError("NAME and --at cannot be used together; specify only one")
     if redaction.is_on():
-        raise UsageError("--redact would hide the keys that are to be shown: leave it out here")
+        raise UsageError("--redact would hide the keys that this command prints; remove --redact")
 
 
 def warn(reader: ChainReader) -> None:
-    """Say which backups were passed over."""
+    """Warn about backups that were skipped when the backup chain was selected."""
     warn_of_skipped(reader.passed_over, reader.warnings)
 
 
 def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
-    """Answers with the rows that they are; tables are called by their names from then on.
+    """Yield each lookup result with its decoded table row, and enable table names in messages.
 
-    Says of each table once why its rows are not shown.
+    If a table's rows cannot be decoded, log the reason once per table.
     """
     from bkctl.repository.read.row_decoder import RowReader
 
     naming.use(reader.found_tables.names)
-    told = set()
+    reported = set()
     for entry in RowReader(reader).read(found):
         reason = table_of(entry.answer.key), entry.why_not
-        if entry.why_not and reason not in told:
-            told.add(reason)
+        if entry.why_not and reason not in reported:
+            reported.add(reason)
             key = describe_key(entry.answer.key)
-            log.info("no_row", f"{key} is shown as it is stored: {entry.why_not}")
+            log.info(
+                "no_row",
+                f"cannot decode the row {key}, so its stored bytes are shown: {entry.why_not}",
+            )
         yield entry

@@ -1,4 +1,4 @@
-"""`bkctl list`: what a repository holds."""
+"""`bkctl list`: lists the backups in a repository."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from bkctl.commands.options.repository import Backups
 from bkctl.ui.terminal.output import Page, print_json
 
 HELP = """\
-Shown are state, age, window of time, which command of br reads it (br restore txn, raw or full;
-none: an older layout), stored size, files and records. A backup is complete, unfinished (with who
-began it) or damaged: its description cannot be read, and why. Whether files are whole is for bkctl
-verify. Where there are backups of several stores, their ids are shown, too; --store-id lists those
-of one. Backups that br took are shown with their databases; if br encrypted them, specify the key.
-A br log backup is shown with the time range that it can restore. The URL of a single backup, as br
-writes it, is listed as that one.
+Shows each backup's state, age, time range, the br command that can read it (br restore txn, raw or
+full; none for an older layout), stored size, and number of files and records. Incremental backups
+are listed below their base. The state is complete, unfinished (with the run that started it) or
+damaged (the backup metadata is unreadable, with the reason). To check the files themselves, use
+bkctl verify. If the repository has backups of several stores, their IDs are shown; --store-id lists
+one store's backups. Backups that br took are shown with their databases; if br encrypted them,
+specify the key. A br log backup is shown with the time range that it can restore. If the URL points
+to a single backup, as br writes it, that backup is listed.
 
 \b
 Example:
@@ -28,7 +29,7 @@ Example:
   bkctl list --storage local:///backups --html backups.html
 
 \b
-Exit codes: 0 listed, even if there is none; 1 failed; 2 bad option;
+Exit codes: 0 success, even without backups; 1 failure; 2 invalid option;
 129/130/143 interrupted.
 """
 

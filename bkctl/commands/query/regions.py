@@ -1,4 +1,4 @@
-"""`bkctl regions`: a store's own regions as PD's JSON, or a cluster's; checks a region map."""
+"""`bkctl regions`: prints the Regions of a store or a cluster, or checks a Region map."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ if TYPE_CHECKING:
     from bkctl.ui.reports.plans import MapProblem
 
 HELP = """\
-With --db, the regions whose data the store holds, ready to be given to --region-map. With
---region-map FILE, or with --check, what is wrong in a map: regions that overlap or are listed
-twice, keys that are not those of the mode (transactional, or --raw), and keys that no region
-covers.
+With --db, prints the Regions whose data the store holds, in PD's JSON format, which --region-map
+accepts. With --region-map FILE or --check, reports the problems in a Region map: overlapping or
+duplicate Regions, keys that are invalid for the mode (transactional, or --raw), and keys that no
+Region covers.
 
-With --db given more than once, the stores are one cluster: each region is shown once, with the
-store whose raft log is the newest, why, and whether a majority of its voters is available; below
-it, why it is refused (--allow-minority refuses none for a minority); then what is left out, and
-keys that nobody has.
+If --db is repeated, the stores are read as one cluster. Each Region is shown once, with the store
+that has the newest Raft log, the reason for that choice, and whether the Region has a Raft quorum.
+If a backup would reject the Region, the reason is shown below it; with --allow-minority, a missing
+quorum is not a reason. Skipped Regions and keys that no store has are listed last.
 
-With --db and --raft, where each region's replica stands: its state, role and epoch (conf_ver and
-version); which entry of the raft log the kv store has applied, which is known to be committed,
-which is the last; the last entry's term and the peer's own; how much there is to apply, and how
-many entries lie above. It is complete if it alone decides what is committed, behind if it is known
-to lack something, else unknown. Of several stores all replicas are shown, and which one is chosen.
+With --db and --raft, shows the Raft status of each replica: its state, role and epoch (conf_ver and
+version); the applied, committed and last log index; the term of the last entry and of the peer; and
+the number of entries to apply and of entries beyond those. A replica is complete if it alone
+determines what is committed, behind if it is known to be missing writes, and otherwise unknown.
+With several stores, all replicas are shown and the selected one is marked.
 
 \b
 Example:
@@ -53,8 +53,8 @@ Example:
   bkctl regions --region-map pd --pd 10.0.0.1:2379
 
 \b
-Exit codes: 0 printed, or the map is sound; 1 the map has problems;
-2 bad option or unreadable input; 129/130/143 interrupted.
+Exit codes: 0 success, or the Region map is valid; 1 the Region map has problems;
+2 invalid option or unreadable input; 129/130/143 interrupted.
 """
 _PLURALS = {
     "overlap": "overlaps",
@@ -64,9 +64,19 @@ _PLURALS = {
 }
 
 
-Pd = Annotated[str | None, option("--pd", metavar="URL", help="Ask this PD for --region-map pd.")]
+Pd = Annotated[
+    str | None,
+    option(
+        "--pd", metavar="URL", help="PD address to read the Regions from, with --region-map pd."
+    ),
+]
 Raw = Annotated[
-    bool, option("--raw/--no-raw", show_default=False, help="The store holds raw keys.")
+    bool,
+    option(
+        "--raw/--no-raw",
+        show_default=False,
+        help="Treat the store's data as RawKV instead of transactional.",
+    ),
 ]
 
 
@@ -80,10 +90,17 @@ def regions(
     tls: TlsOptions,
     store_id: StoreId = None,
     check: Annotated[
-        bool, typer.Option("--check", help="Check the region map, or else the store's own regions.")
+        bool,
+        typer.Option(
+            "--check",
+            help=(
+                "Check the Region map (or the store's own Regions) for overlaps, gaps and "
+                "invalid keys."
+            ),
+        ),
     ] = False,
     show_raft: Annotated[
-        bool, typer.Option("--raft", help="Show each replica's status by the raft log.")
+        bool, typer.Option("--raft", help="Show the Raft status of each Region replica.")
     ] = False,
     raw: Raw = False,
     access: SourceAccess,
@@ -92,14 +109,18 @@ def regions(
     """Print or check regions."""
     db = [*(db or ()), *(more or ())]
     if not db and region_map is None:
-        raise UsageError("nothing to show; give --db PATH, or --region-map FILE to check")
+        raise UsageError(
+            "no Regions to show; specify --db PATH, or --region-map FILE to check a Region map"
+        )
     openings = access.openings(db)
     if len(openings) > 1 and store_id is not None:
-        raise UsageError("--store-id is one store's; it cannot go with several --db")
+        raise UsageError(
+            "--store-id applies to a single store and cannot be used with several --db stores"
+        )
     if show_raft:
         _show_raft(openings, access.allow_minority, output.json)
         return
-    # A configuration file may name both for all commands: then what is asked for here decides.
+    # A configuration file may set both --db and --region-map, so the command line decides.
     is_check = check or not db or _is_on_command_line(ctx, "region_map")
     choice = (region_map if is_check else None) or "store"
     if choice == "store" and len(openings) > 1:
@@ -152,12 +173,12 @@ def _show_cluster(
 
 
 def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: bool) -> None:
-    """Print where the regions stand by the raft log; exit code 1 if any is in trouble."""
+    """Print the Raft status of each replica, and exit with code 1 if any has a problem."""
     from bkctl.ui.reports import plans as tables
     from bkctl.ui.terminal import output
 
     if not openings:
-        raise UsageError("--raft shows a store's raft log; give --db PATH")
+        raise UsageError("--raft shows a store's Raft log; specify --db PATH")
     replicas = _replicas(openings, allow_minority)
     replica_statuses = [replica_status for _, replica_status, _ in replicas]
     is_several = len(openings) > 1
@@ -180,23 +201,27 @@ def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: boo
 def _replicas(
     openings: list[SourceOptions], allow_minority: bool
 ) -> list[tuple[int, ReplicaStatus, bool]]:
-    """Where each replica stands; SourceError where no raft log tells."""
+    """Return each replica's store ID, Raft status and whether it was selected.
+
+    Raise SourceError if no Raft log was read.
+    """
     from bkctl.cluster.stores import open_stores
     from bkctl.commands.query.regions_cluster import replicas_of
 
-    # One store is shown as it is by itself, without a choice.
+    # A single store is shown as it is, without replica selection.
     is_several = len(openings) > 1
     with open_stores(openings, chooses=is_several, allow_minority=allow_minority) as stores:
         replicas = replicas_of(stores)
         if not replicas:
             raise SourceError(
-                f"{stores.path}: no raft log was read of it; there is nothing to show"
+                f"{stores.path}: cannot show the Raft status, because no Raft log was read from "
+                "this store"
             )
     return replicas
 
 
 def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
-    """One region; keys as its record has them, in upper-case hexadecimal."""
+    """Convert a replica's status to JSON, with its recorded keys in upper-case hexadecimal."""
     document = structs.asdict(replica_status)
     document["replica"] = document.pop("completeness").value
     for name in ("start_key", "end_key"):
@@ -205,19 +230,19 @@ def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
 
 
 def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
-    """Print every region the store has data of, those too that a map of them would drop."""
+    """Print all Regions that the store has data for, including those a Region map would drop."""
     from bkctl.regions import pd
 
     every = [*loaded.regions, *(dropped.region for dropped in loaded.dropped)]
     every.sort(key=lambda region: (region.start_key, region.id))
     sys.stdout.write(redaction.text(pd.dump(every)))
     for reason, count in Counter(entry.reason for entry in skipped).items():
-        left_out = format_count(count, "region")
-        log.info("left_out", f"left out {left_out}: {reason}", regions=count, reason=reason)
+        left_out = format_count(count, "Region")
+        log.info("left_out", f"skipped {left_out}: {reason}", regions=count, reason=reason)
 
 
 def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
-    """Print what is wrong with a map; exit code 1 if anything is."""
+    """Print the problems in a Region map, and exit with code 1 if there are any."""
     from bkctl.ui.reports import plans as tables
     from bkctl.ui.terminal import output
 
@@ -238,7 +263,7 @@ def _check(loaded: RegionMap, is_raw: bool, as_json: bool) -> None:
 
 
 def find_problems(loaded: RegionMap, is_raw: bool) -> Iterator[MapProblem]:
-    """What is wrong with a region map: overlaps, duplicates, keys of another mode, gaps."""
+    """Yield the problems in a Region map: overlaps, duplicates, invalid keys and gaps."""
     from bkctl.ui.reports.plans import KeyRangeCell, MapProblem
 
     kept_ids = {region.id for region in loaded.regions}
@@ -261,14 +286,17 @@ def _bad_key(region: Region, is_raw: bool) -> str | None:
     try:
         to_raw_key(region.start_key, is_raw)
         if region.end_key and not to_raw_key(region.end_key, is_raw):
-            return "its end key is the encoded empty key, before which nothing can lie"
+            return (
+                "the Region's end key is the encoded empty key, so the Region cannot contain "
+                "any key"
+            )
     except CorruptionError as e:
         return str(e)
     return None
 
 
 def _document(problems: list[MapProblem], count: int) -> dict[str, object]:
-    """Problems by kind; keys as the map has them, in upper-case hexadecimal."""
+    """Group problems by kind for JSON output, with the map's keys in upper-case hexadecimal."""
     document: dict[str, object] = {"regions": count}
     for kind, plural in _PLURALS.items():
         document[plural.replace(" ", "_")] = [

@@ -1,4 +1,4 @@
-"""What `bkctl regions` shows of several stores: the cluster's regions, or all their replicas."""
+"""Build the output of `bkctl regions` for several stores: their Regions or all replicas."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SKIPPED = ("region_id", "reason", "start_key", "end_key")
 
 
 class Shown(Struct, frozen=True):
-    """The cluster's regions in key order, those left out, and the encoded keys that nobody has."""
+    """A cluster's Regions in key order, the skipped Regions, and encoded ranges no store has."""
 
     rows: tuple[ClusterRow, ...]
     skipped: tuple[Skipped, ...]
@@ -34,9 +34,9 @@ class Shown(Struct, frozen=True):
 
 
 def cluster_of(stores: Stores) -> Shown:
-    """The regions that were chosen among stores, each once.
+    """Return each Region of the stores once, with its selected replica.
 
-    A region without a replica that could be read is skipped: its keys are no gap.
+    A Region without a readable replica is listed as skipped, and its keys do not count as a gap.
     """
     chosen, choices = stores.regions, stores.choices
     assert chosen is not None
@@ -62,7 +62,7 @@ def cluster_of(stores: Stores) -> Shown:
 
 
 def show_cluster(shown: Shown, *, is_raw: bool, as_json: bool) -> None:
-    """Print them; `is_raw` is for people, JSON has the keys as they are encoded."""
+    """Print a cluster's Regions. `is_raw` affects only text output; JSON has the encoded keys."""
     if as_json:
         print_json_lists(_lists(shown))
     else:
@@ -98,9 +98,10 @@ def _hex(key: bytes) -> str:
 
 
 def replicas_of(stores: Stores) -> list[tuple[int, ReplicaStatus, bool]]:
-    """Each replica on each store: the store's id, where it stands, and whether it was chosen.
+    """Return the store ID, Raft status and selection flag of every replica on every store.
 
-    In the order of keys, then regions, then stores. Nothing is chosen of a region that is skipped.
+    The list is sorted by start key, Region ID and store ID. A skipped Region has no selected
+    replica.
     """
     numbers = {} if stores.regions is None else stores.regions.numbers
     found = [

@@ -1,4 +1,4 @@
-"""`bkctl scan`: the keys of a range out of a backup."""
+"""`bkctl scan`: reads a key range from a backup."""
 
 from __future__ import annotations
 
@@ -34,14 +34,16 @@ if TYPE_CHECKING:
     from bkctl.repository.read.row_decoder import Entry
 
 HELP = """\
-The keys of [--start-key, --end-key) as they were at the backup's end, in their order, --limit of
-them at most; without bounds, all that it has. Which backup: its name, latest (the default), or
---at TS for the newest that ends there or before. Only the blocks are read that the keys are in.
+Prints up to --limit keys of [--start-key, --end-key) in order, as of the backup's end. Without
+bounds, the range is the entire backup. Select the backup by NAME, with latest (the default), or
+with --at TS for the newest backup that ends at or before TS. Only the blocks that contain the keys
+are read.
 
-Keys are hexadecimal, or TiDB's as bkctl shows them: --start-key t100 --end-key t101 is table 100,
-and so is --start-key shop.orders if that was its name then; shop.orders_r is its rows alone.
-Rows are shown by their columns. --json has keys and values in hexadecimal: pairs, the ranges that
-are not_covered (no backup of the chain can tell of them), and as left what lies behind the limit.
+Keys are hexadecimal, or TiDB keys as bkctl prints them: --start-key t100 --end-key t101 is table
+100, and so is --start-key shop.orders if the table had that name in the backup. shop.orders_r
+selects only its rows. Rows are shown as columns. --json prints keys and values in hexadecimal, in
+three lists: pairs, not_covered (ranges that no backup in the chain covers) and left (the range that
+remains after the limit).
 
 \b
 Example:
@@ -50,12 +52,16 @@ Example:
   bkctl scan 20261123T101500.000Z-full --limit 0 --storage gcs://bucket/backups --json
 
 \b
-Exit codes: 0 read; 1 failed; 2 no such backup, bad option; 3 some of the keys
-are not covered; 5 the backup is damaged; 129/130/143 interrupted.
+Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option; 3 the
+backup does not cover some of the keys; 5 the backup is corrupt;
+129/130/143 interrupted.
 """
 
 Limit = Annotated[
-    int, option("--limit", metavar="N", min=0, help="How many keys at most; 0 for all.")
+    int,
+    option(
+        "--limit", metavar="N", min=0, help="Maximum number of keys to print, or 0 for no limit."
+    ),
 ]
 
 
@@ -72,7 +78,7 @@ def scan(
     from bkctl.repository.read.chain_reader import open_chain
 
     check_choice(backup, backups.at)
-    keys.check_in_backup()  # what is wrong is told before anything is read
+    keys.check_in_backup()  # report invalid options before reading the repository
     cipher = encryption.cipher()
     with backups.open(cipher) as storage:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
@@ -87,33 +93,35 @@ def scan(
         else:
             _print(found)
         if missing := found.not_covered():
-            log.warning("not_covered", f"no backup of the chain covered keys {missing}")
+            log.warning("not_covered", f"no backup in the chain covers keys {missing}")
             raise typer.Exit(NOT_COVERED)
 
 
 class _Found:
-    """The keys of a range up to a limit, read as they are asked for; then what else there is."""
+    """A lazy scan of a key range up to a limit, which also reports the ranges it did not return."""
 
     def __init__(self, reader: ChainReader, start: bytes, end: bytes, limit: int) -> None:
         self._reader, self._start, self._end, self._limit = reader, start, end, limit
         self.next_key: bytes | None = None
 
     def read(self) -> Iterator[Entry]:
-        """Those that are found; `next_key` is the first behind the limit."""
+        """Yield the entries up to the limit, then set `next_key` to the first key after them."""
         found = self._reader.scan(self._start, self._end)
         yield from with_rows(self._reader, islice(found, min(self._limit, sys.maxsize) or None))
         if (more := next(found, None)) is not None:
             self.next_key = more.key
 
     def not_covered(self) -> KeySet:
-        """What nobody knows of, as far as was read."""
+        """Return the ranges in the scanned part that no backup in the chain covers."""
         from bkctl.repository.backupmeta.key_set import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)
         return missing.within(KeyRange(self._start, self.next_key or self._end))
 
     def left(self) -> list[tuple[bytes, bytes]]:
-        """The range behind the limit, if there is more."""
+        """Return the range that remains after the limit, or an empty list if
+        the scan is complete.
+        """
         return [] if self.next_key is None else [(self.next_key, self._end)]
 
 
@@ -124,14 +132,17 @@ def _print(found: _Found) -> None:
     for each in found.read():
         page.line(pair_line(page, each))
     for key, end in found.left():
-        again = f"--start-key {_written(key)}"
+        again = f"--start-key {_format_key_argument(key)}"
         if end:
-            again += f" --end-key {_written(end)}"
-        log.info("more", f"there are more, from {describe_key(key)} on ({again})")
+            again += f" --end-key {_format_key_argument(end)}"
+        log.info(
+            "more",
+            f"--limit was reached; the next key is {describe_key(key)} (continue with {again})",
+        )
 
 
-def _written(raw_key: bytes) -> str:
-    """A key as it can be given again: by its table's name, if that is known."""
+def _format_key_argument(raw_key: bytes) -> str:
+    """Format a key as a command-line argument, using its table name if that is known."""
     if naming.table_name(table_of(raw_key) or 0) is None:
         return raw_key.hex().upper()
     return shlex.quote(describe_key(raw_key))

@@ -1,4 +1,4 @@
-"""`bkctl show`: one backup in full."""
+"""`bkctl show`: prints the details of one backup."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 
 HELP = """\
-NAME is a backup's, or latest for the newest complete one. Of its SST files only the end of one is
-read. Unfinished backups are shown as far as they came.
+Shows the time range, key ranges, statistics by column family and Region, files and report. NAME is
+a backup name, or latest for the newest complete backup. Only the end of one SST file is read. For
+an unfinished backup, the progress so far is shown.
 
 \b
 Example:
@@ -26,11 +27,13 @@ Example:
   bkctl show latest --storage local:///backups --html latest.html
 
 \b
-Exit codes: 0 shown; 1 failed; 2 no such backup, bad option;
+Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option;
 129/130/143 interrupted.
 """
 
-Name = Annotated[str, typer.Argument(metavar="[NAME]", help="The backup; default: latest.")]
+Name = Annotated[
+    str, typer.Argument(metavar="[NAME]", help="Name of the backup to show (default: latest).")
+]
 
 
 def show(

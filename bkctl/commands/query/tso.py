@@ -12,17 +12,18 @@ from bkctl.commands.options.output import Output
 from bkctl.ui.terminal.output import print_json
 
 HELP = """\
-A VALUE is a TSO, an RFC 3339 time, now, or a time ago like -15m (s, m, h, d, w). Without one, or
-for -, it is now. A line each: TSO, time in UTC, milliseconds since 1970, logical counter.
+A VALUE is a TSO, an RFC 3339 time, now, or a relative time such as -15m (units: s, m, h, d, w). No
+value, or -, means now. Each output line has the TSO, the time in UTC, the milliseconds since 1970
+and the logical counter.
 
 \b
 Example:
   bkctl tso 440000000000500000 2026-11-23T10:15:00Z -15m
 
 \b
-Exit codes: 0 done; 2 a value that is no timestamp.
+Exit codes: 0 success; 2 a value is not a valid timestamp.
 """
-# -15m is a value here and no option; neither may -2h ask for help.
+# Treat -15m and -2h as values, not as options or a request for help.
 CONTEXT = {"ignore_unknown_options": True, "help_option_names": ["--help"]}
 
 
@@ -48,11 +49,12 @@ class _Converted(Struct, frozen=True):
 def tso(
     *,
     values: Annotated[
-        list[str] | None, typer.Argument(metavar="VALUE...", help="What to convert.")
+        list[str] | None,
+        typer.Argument(metavar="VALUE...", help="TSOs or times to convert (default: now)."),
     ] = None,
     output: Output,
 ) -> None:
-    """Convert each value and print what it is in both forms."""
+    """Print each value both as a TSO and as a time."""
     asked = ["now" if value == "-" else value for value in values or ["now"]]
     converted = [_Converted(value, parse_timestamp(value)) for value in asked]
     if output.json:

@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from bkctl.maintain.copy.plan import CopyRequest
 
 HELP = """\
-SRC and DST are repositories, as --storage of other commands has them. Without a NAME, all finished
-backups are copied that DST does not have; with one (latest is the newest), that backup and all it
-builds on. Pins and tags come along. Every file is compared with the SHA-256 in backupmeta on its
-way; of a damaged backup, and of those that build on it, nothing is published. Files are copied as
-they are stored. A key is needed only for backups that br encrypted, to read their list of files.
-The copy of a br log backup is brought up to date by each run.
+SRC and DST are repository URLs, in the same form as --storage. Without NAME, every complete backup
+that is missing from DST is copied. With NAME (latest is the newest), that backup and its base
+backups are copied. Pins and tags are copied too. Every file is checked against the SHA-256 in
+backupmeta during the copy; a corrupt backup, and any backup that depends on it, is not finalized in
+DST. Files are copied as they are stored. An encryption key is needed only for backups that br
+encrypted, to read their list of files. Each run updates the copy of a br log backup.
 
-What a copy had brought when it was cut off is kept there, and the next one goes on from it. DST is
-locked meanwhile; SRC is only read.
+If a copy is interrupted, the copied files stay in DST and the next run resumes from there. DST is
+locked during the copy; SRC is only read.
 
 \b
 Example:
@@ -40,22 +40,29 @@ Example:
   bkctl copy s3://offsite/backups /mnt/usb latest --store-id 4
 
 \b
-Exit codes: 0 all of it is there; 1 failed; 2 no such backup, DST has another of
-that name, or bad option: nothing was copied; 5 a backup is damaged, misses what it
-builds on or was deleted meanwhile, all others are there; 6 another run is in the
-way in DST; 129/130/143 interrupted.
+Exit codes: 0 all backups are in DST; 1 failure; 2 no such backup, DST has a
+different backup with that name, or invalid option, nothing was copied; 5 a
+backup is corrupt, has no base backup or was deleted during the copy, but all
+others were copied; 6 another run holds the lock on DST;
+129/130/143 interrupted.
 """
 
 From = Annotated[str, typer.Argument(metavar="SRC", help="The repository to copy from.")]
 To = Annotated[str, typer.Argument(metavar="DST", help="The repository to copy to.")]
 Names = Annotated[
-    list[str] | None, typer.Argument(metavar="[NAME]...", help="Backups; default: all there are.")
+    list[str] | None,
+    typer.Argument(metavar="[NAME]...", help="Names of the backups to copy (default: all)."),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what would be copied.")]
+DryRun = Annotated[
+    bool,
+    typer.Option("--dry-run", help="Show which backups would be copied, without copying them."),
+]
 RateLimit = Annotated[
     str | None,
     options.option(
-        "--rate-limit", metavar="SIZE", help="Bytes a second from SRC, like 50MiB; default: all."
+        "--rate-limit",
+        metavar="SIZE",
+        help="Maximum bytes per second read from SRC, such as 50MiB. Default: unlimited.",
     ),
 ]
 
@@ -75,7 +82,7 @@ def copy(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Copy backups and say what became of each."""
+    """Copy backups and report the result for each."""
     from bkctl.maintain.copy.copy import plan_copy
     from bkctl.maintain.copy.plan import CopyRequest
     from bkctl.ui.reports.copies import copy_document, print_copies
@@ -93,7 +100,7 @@ def copy(
     result = plan_copy(request) if dry_run else _copy(request, progress)
     warn_of_skipped((), result.warnings)
     document = copy_document(request, result)
-    _tell(document, result)
+    _record_outcome(document, result)
     if output.json:
         print_json(document)
     else:
@@ -102,8 +109,8 @@ def copy(
         raise typer.Exit(5)
 
 
-def _tell(document: object, result: CopyResult) -> None:
-    """Tell those who watch over it, and a log for machines."""
+def _record_outcome(document: object, result: CopyResult) -> None:
+    """Log each backup's result, and record the totals for hooks and metrics."""
     copied = [backup for backup in result.backups if backup.state.value == "copied"]
     for each in result.backups:
         log.detail(

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from bkctl.repository.retention.prune import PrunePlan
 
 HELP = """\
-A backup that others build on stays, unless those are named too, or go with it by --with-dependents.
-What a failed or killed run left (bkctl list shows it as unfinished) can be removed in the same way,
-at once: --resume finds nothing of it any more. So can damaged backups, which bkctl prune leaves
-alone. What is pinned stays until bkctl unpin, what the storage keeps from deletion until that ends.
-Files in the directory that neither bkctl nor br wrote are left in place.
+A backup that others depend on is not deleted, unless you also name those or add --with-dependents.
+You can also delete an unfinished backup left by a failed or killed run (see bkctl list); it can
+then no longer be resumed. Corrupt backups, which bkctl prune keeps, can be deleted too. A pinned
+backup is protected until bkctl unpin, and a backup under the storage's object lock until that
+expires. Files in the directory that neither bkctl nor br wrote are left in place.
 
 \b
 Example:
@@ -28,17 +28,24 @@ Example:
   bkctl delete 20261123T101500.000Z-full --with-dependents --storage gcs://bucket/backups
 
 \b
-Exit codes: 0 deleted; 1 failed; 2 no such backup, one that others build on or that
-has to stay, bad option: nothing was removed; 6 another run holds the repository's lock;
-129/130/143 interrupted. A deletion that was cut off leaves only whole backups; the next
-bkctl prune does the rest.
+Exit codes: 0 deleted; 1 failure; 2 no such backup, the backup is protected or
+others depend on it, or invalid option, nothing was removed; 6 another run holds
+the repository lock; 129/130/143 interrupted. An interrupted deletion leaves
+only valid backups, and the next bkctl prune finishes it.
 """
 
 Names = Annotated[
-    list[str], typer.Argument(metavar="NAME...", help="Backups, or what runs left unfinished.")
+    list[str],
+    typer.Argument(
+        metavar="NAME...", help="Names of the backups to delete, complete or unfinished."
+    ),
 ]
 WithDependents = Annotated[
-    bool, typer.Option("--with-dependents", help="Delete also what builds on them.")
+    bool,
+    typer.Option(
+        "--with-dependents",
+        help="Also delete the incremental backups that depend on the named backups.",
+    ),
 ]
 
 

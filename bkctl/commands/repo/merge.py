@@ -1,4 +1,4 @@
-"""`bkctl merge`: makes one full backup of a chain, as of its end."""
+"""`bkctl merge`: merges a backup chain into one full backup as of the chain's end."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 HELP = """\
-NAME is the chain's last backup; latest, the default, is the newest in the repository. No store is
-read. What comes out has the records, counts and checksum of a full backup taken at that timestamp.
-Every file is verified first, and nothing is published if one is damaged. The chain stays as it is;
-restore and later incremental backups then use the merged one. A chain that is one full backup
-already needs nothing, and that is no error.
+NAME is the last backup of the chain; the default, latest, is the newest in the repository. No store
+is read. The result has the same records, counts and checksum as a full backup taken at that
+timestamp. Every file is verified first, and the result is not finalized if one is corrupt. The
+chain is left unchanged, but restore and later incremental backups use the merged backup. If the
+chain is already a single full backup, merge does nothing and succeeds.
 
-A merge that was cut off is taken up again with --resume; if it ran on this machine, by itself.
+Use --resume to continue an interrupted merge. On the same machine, it resumes automatically.
 
-Temporary files need no space where the repository is local, as its files are linked there. From a
-cloud, of encrypted files, or with --work-dir on another file system, they take about 512 MiB a
-worker at a time, more only where single files are larger. Those of encrypted files are plain, and
-are kept out of the repository.
+With a local repository, temporary files are hard links and need no space. With object storage,
+encrypted files, or --work-dir on another file system, they need about 512 MiB per worker, or more
+if single files are larger. Temporary copies of encrypted files are plaintext, and are kept outside
+the repository.
 
 \b
 Example:
@@ -48,21 +48,28 @@ Example:
   bkctl merge 20261123T101500.000Z-incr --storage gcs://bucket/backups --dry-run
 
 \b
-Exit codes: 0 published, planned, or nothing to merge; 1 failed; 2 no such
-chain, one that cannot be merged, or a bad option; 3 some ranges failed, what
-is finished is kept for --resume; 5 a backup of the chain is damaged; 6 another
-run holds the repository's lock; 129/130/143 interrupted.
+Exit codes: 0 merged, dry run completed, or nothing to merge; 1 failure; 2 no
+such chain, the chain cannot be merged, or invalid option; 3 some key ranges
+failed, and finished ranges are kept for --resume; 5 a backup in the chain is
+corrupt; 6 another run holds the repository lock; 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
 Chain = Annotated[
-    str | None, typer.Argument(metavar="[NAME]", help="The chain's last backup; default: latest.")
+    str | None,
+    typer.Argument(
+        metavar="[NAME]", help="Name of the last backup in the chain to merge (default: latest)."
+    ),
 ]
 Name = Annotated[
     str | None,
-    options.option("--name", metavar="NAME", help="The merged backup's name; default: its time."),
+    options.option(
+        "--name",
+        metavar="NAME",
+        help="Name of the merged backup (default: based on its timestamp).",
+    ),
 ]
-Resume = Annotated[bool, options.option("--resume", help="Continue an unfinished merge.")]
+Resume = Annotated[bool, options.option("--resume", help="Resume an interrupted merge.")]
 
 
 def merge(
@@ -83,7 +90,7 @@ def merge(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Merge a chain and say what came of it."""
+    """Merge a backup chain and report the result."""
     from bkctl.maintain.merge.merge import MergeRequest, plan_merge
 
     cipher = encryption.cipher()
@@ -104,7 +111,7 @@ def merge(
     )
     if dry_run:
         result = plan_merge(request)
-        _tell(request, result, as_json=output.json)
+        _report_result(request, result, as_json=output.json)
     else:
         result = _merge(request, progress, jobs, as_json=output.json)
     code = _exit_code(result)
@@ -125,17 +132,17 @@ def _merge(
     from bkctl.ui.progress.listeners import make_listener
 
     load_backend(request.storage)
-    # Told within the block: a signal that comes when all is published changes nothing any more.
+    # Report inside the block, so that a signal after finalizing does not change the outcome.
     with merge_workers(request.jobs) as pool, stop_on_signal() as stop:
         listener = telling_jobs(make_listener(progress.value), asked_jobs)
         result = merge_chain(request, listener, stop.is_asked, options.notify, pool)
-        _tell(request, result, as_json=as_json)
+        _report_result(request, result, as_json=as_json)
     if result.report is not None and result.report.status == "cancelled":
         raise CancelledError(stop.signum)
     return result
 
 
-def _tell(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
+def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     from bkctl.ui.progress.json_progress import log_report
 
     if result.chain.holes or result.chain.uncovered:
@@ -143,7 +150,9 @@ def _tell(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     for hole in result.chain.holes:
         log.warning("gaps", f"not merged: {hole}")
     if result.chain.uncovered:
-        message = f"not in the chain, which never covered them: keys {result.chain.uncovered}"
+        message = (
+            f"the backup chain never covered keys {result.chain.uncovered}, so they are not merged"
+        )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.tell(
         document := _document(result),
@@ -195,7 +204,7 @@ def _document(result: MergeResult) -> dict[str, object]:
 
 
 def _state(result: MergeResult) -> str:
-    """What to say where no merge was begun."""
+    """Return the status of a merge that was not started: damaged, planned or nothing."""
     if result.chain.findings:
         return "damaged"
     return "planned" if len(result.chain.backups) > 1 else "nothing"
@@ -215,11 +224,11 @@ def _print_plan(page: Page, result: MergeResult) -> None:
         page.line(f"{page.bold(chain.last.name)}: is a full backup; there is nothing to merge")
         return
     if state == "damaged":
-        page.line(f"{page.bold(result.name)}: not made, as the chain is damaged")
+        page.line(f"{page.bold(result.name)}: not created, because the backup chain is corrupt")
         _print_lines(page, [str(finding) for finding in chain.findings])
         return
     end_ts = chain.last.facts.end_ts or 0
-    page.line(f"{page.bold(result.name)}: would be made, nothing is done")
+    page.line(f"{page.bold(result.name)}: would be created (dry run)")
     page.line(f"  from    {' → '.join(chain.names)}")
     page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
     page.line(f"  ranges  {format_count(len(chain.ranges))}")
@@ -235,7 +244,7 @@ def _print_report(page: Page, report: Report) -> None:
     page.line(f"  as of   {report.end_ts} ({format_ts(report.end_ts)})")
     page.line(f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed")
     print_figures(page, report)
-    # Ranges that were merged together fail together, by the same words.
+    # Ranges that were merged together fail with the same message, so print it once.
     _print_lines(page, list(dict.fromkeys(error.message for error in report.errors)))
 
 

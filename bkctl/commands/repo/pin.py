@@ -9,8 +9,8 @@ from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.repo.pin_tag_common import Names, mark
 
 HELP = """\
-A pinned backup stays, with all it builds on, whatever bkctl prune is told to keep, until bkctl
-unpin. bkctl delete refuses it. bkctl list and show tell what is pinned.
+bkctl prune keeps a pinned backup and its base backups, regardless of the --keep options, until you
+run bkctl unpin. bkctl delete refuses to delete it. bkctl list and bkctl show mark pinned backups.
 
 \b
 Example:
@@ -18,8 +18,8 @@ Example:
   bkctl pin latest --storage gcs://bucket/backups
 
 \b
-Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
-option: nothing was changed; 6 another run holds the repository's lock;
+Exit codes: 0 success; 1 failure; 2 no such backup, the backup is unfinished, or
+invalid option, nothing was changed; 6 another run holds the repository lock;
 129/130/143 interrupted.
 """
 

@@ -1,4 +1,4 @@
-"""What `bkctl pin`, `unpin` and `tag` have in common: they change marks, and show them."""
+"""Change and print the pins and tags of backups, for `bkctl pin`, `unpin` and `tag`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from bkctl.repository.backup_dir.pins_tags import Marks
 
 Names = Annotated[
-    list[str], typer.Argument(metavar="NAME...", help="Backups; latest is the newest.")
+    list[str],
+    typer.Argument(
+        metavar="NAME...", help="Names of the backups, or latest for the newest backup."
+    ),
 ]
 
 
@@ -28,14 +31,17 @@ def mark(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Change the marks of backups that are finished, all of which must be there."""
+    """Apply `change` to the pins and tags of the named backups, and print the result.
+
+    Every backup must exist and be complete; otherwise none is changed.
+    """
     from bkctl.repository.backup_dir.pins_tags import change_marks, changed
     from bkctl.repository.catalog.listing import open_backup, read_catalog
     from bkctl.repository.locking.lock import of_marks, repository_lock
 
     with backups.open() as storage:
-        storage.list_folders()  # or the lock would make a mistyped directory
-        # Or a prune might remove what has just been pinned.
+        storage.list_folders()  # fail on a mistyped path before the lock creates it
+        # The lock keeps a concurrent prune from removing a backup that was just pinned.
         with repository_lock(
             storage, "pin", notify=options.notify, of=of_marks(), wait=wait_lock or 0
         ):
@@ -45,7 +51,7 @@ def mark(
                 warn_of_skipped((), catalog.choice_warnings(backup, name, store_id=store_id))
             found = {backup.name: backup.marks for backup in chosen}
             for name, marks in found.items():
-                # Before the first one is changed: it is all of them or none.
+                # Validate every change first, so that either all backups change or none.
                 changed(marks, change, f"{storage.url}: backup {name}")
             marked = {
                 name: change_marks(storage, open_backup(storage, name), change) for name in found

@@ -1,4 +1,4 @@
-"""`bkctl prune`: removes old backups, and what dead runs left."""
+"""`bkctl prune`: removes old backups, and unfinished backups left by failed runs."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
     from bkctl.repository.retention.prune import PrunePlan
 
 HELP = """\
-A backup stays if one of the options keeps it, or if one that stays builds on it: no chain is
-broken. So does one that bkctl pin has pinned. Backups of different stores, modes and key ranges are
-judged apart, by the UTC time at which they end; the newest of each always stays. Damaged ones, as
-those of which files are missing, those whose base is missing and those that end in the future stay
-too, until bkctl delete removes them; and what the storage keeps from deletion, until it does not.
-With --store-id, only what is of that store goes.
+A backup is kept if a --keep option selects it, if it is pinned, or if a kept backup depends on it,
+so no backup chain is broken. Backups of different stores, modes and key ranges are evaluated
+separately, by their end time in UTC; the newest of each group is always kept. Backups that are
+corrupt, have missing files, have no base backup or end in the future are kept until bkctl delete
+removes them. Backups under the storage's object lock are kept until it expires. With --store-id,
+only that store's backups are removed.
 
 A backup that br took is removed only in favor of backups that have all of its tables, unless a DDL
 job shows that the missing tables were dropped. Only br's incremental backups and those of the
 entire cluster contain DDL jobs; without them, add --assume-dropped. A br log backup is never
 pruned.
 
-A run that failed or was killed can be resumed, so what it left stays until nothing was written
-there for --leftovers-after. What is neither bkctl's nor br's is never touched.
+A failed or killed run can be resumed, so its files are kept until they have been unchanged for
+--leftovers-after. Files that neither bkctl nor br wrote are never touched.
 
 \b
 Example:
@@ -42,22 +42,26 @@ Example:
   bkctl prune --storage 'gcs://bucket/backups' --keep-last 3 --keep-within 30d
 
 \b
-Exit codes: 0 pruned; 1 failed; 2 bad option, nothing was removed; 6 another
-run holds the repository's lock; 129/130/143 interrupted. A prune that was cut off
-leaves only whole backups; the next one does the rest.
+Exit codes: 0 pruned; 1 failure; 2 invalid option, nothing was removed;
+6 another run holds the repository lock; 129/130/143 interrupted. An interrupted
+prune leaves only valid backups, and the next prune finishes it.
 """
 
 
 class Keep(OptionGroup, frozen=True):
-    """What stays"""
+    """Retention rules"""
 
     keep_last: Annotated[
-        int | None, options.option("--keep-last", metavar="N", min=1, help="Keep the N newest.")
+        int | None,
+        options.option("--keep-last", metavar="N", min=1, help="Keep the N newest backups."),
     ] = None
     keep_daily: Annotated[
         int | None,
         options.option(
-            "--keep-daily", metavar="N", min=1, help="Keep the newest of each of the last N days."
+            "--keep-daily",
+            metavar="N",
+            min=1,
+            help="Keep the newest backup of each day, for the last N days that have a backup.",
         ),
     ] = None
     keep_weekly: Annotated[
@@ -66,7 +70,9 @@ class Keep(OptionGroup, frozen=True):
             "--keep-weekly",
             metavar="N",
             min=1,
-            help="Keep the newest of each of the last N ISO weeks.",
+            help=(
+                "Keep the newest backup of each ISO week, for the last N weeks that have a backup."
+            ),
         ),
     ] = None
     keep_monthly: Annotated[
@@ -75,7 +81,9 @@ class Keep(OptionGroup, frozen=True):
             "--keep-monthly",
             metavar="N",
             min=1,
-            help="Keep the newest of each of the last N months.",
+            help=(
+                "Keep the newest backup of each month, for the last N months that have a backup."
+            ),
         ),
     ] = None
     keep_within: Annotated[
@@ -83,18 +91,23 @@ class Keep(OptionGroup, frozen=True):
         options.option(
             "--keep-within",
             metavar="SPAN",
-            help="Keep all that ended within SPAN (30d, 36h; s, m, h, d, w) of the newest.",
+            help=(
+                "Keep backups that are at most this much older than the newest backup, such "
+                "as 30d. Units: s, m, h, d, w."
+            ),
         ),
     ] = None
     keep_tag: Annotated[
         list[str] | None,
         options.option(
-            "--keep-tag", metavar="TAG", help="Keep all that have this tag (bkctl tag); repeatable."
+            "--keep-tag",
+            metavar="TAG",
+            help="Keep all backups that have this tag (repeatable). See bkctl tag.",
         ),
     ] = None
 
     def policy(self) -> RetentionPolicy:
-        """What they say together; UsageError where that is nothing."""
+        """Build the retention policy, or raise UsageError if no --keep option is set."""
         from bkctl.repository.backup_dir.pins_tags import check_tag
         from bkctl.repository.retention.policy import RetentionPolicy
 
@@ -108,9 +121,12 @@ class Keep(OptionGroup, frozen=True):
             tags=tuple(self.keep_tag or ()),
         )
         if policy.is_empty:
-            raise UsageError("nothing says what to keep; give --keep-last or another --keep option")
+            raise UsageError(
+                "cannot prune without a retention rule; specify --keep-last or another "
+                "--keep option"
+            )
         for tag in policy.tags:
-            check_tag(tag)  # "a,b" is on no backup, and would keep none
+            check_tag(tag)  # an invalid tag such as "a,b" would silently keep nothing
         return policy
 
 
@@ -119,7 +135,10 @@ LeftoversAfter = Annotated[
     options.option(
         "--leftovers-after",
         metavar="SPAN",
-        help="Remove unfinished runs after SPAN without change; until then --resume can use them.",
+        help=(
+            "Remove unfinished backups that have not changed for this long. Until then, they "
+            "can be resumed."
+        ),
     ),
 ]
 AssumeDropped = Annotated[
@@ -143,7 +162,7 @@ def prune(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Remove old backups and leftovers."""
+    """Remove old backups and abandoned unfinished backups."""
     from bkctl.repository.retention.prune import plan_prune
     from bkctl.ui.reports.prunes import prune_document
 

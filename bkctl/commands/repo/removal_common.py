@@ -1,4 +1,4 @@
-"""What `bkctl prune` and `bkctl delete` have in common: telling a plan, and carrying it out."""
+"""Print and execute a removal plan, for `bkctl prune` and `bkctl delete`."""
 
 from __future__ import annotations
 
@@ -17,15 +17,20 @@ if TYPE_CHECKING:
     from bkctl.repository.retention.prune import PrunePlan
     from bkctl.storage.base import Storage
 
-DryRun = Annotated[bool, options.option("--dry-run", help="Only say what would go, and why.")]
+DryRun = Annotated[
+    bool,
+    options.option(
+        "--dry-run", help="Show which backups would be removed and why, without removing them."
+    ),
+]
 
 Planner = Callable[[], "PrunePlan"]
-# Of a plan, and the names of what is gone; None in a dry run.
+# Builds the JSON output from a plan and the removed backups' names (None in a dry run).
 Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
 
 
 def tell_removal(make_plan: Planner, document: Document, *, as_json: bool) -> None:
-    """Say what would be removed; needs no lock."""
+    """Print the removal plan for a dry run, without taking the repository lock."""
     from bkctl.ui.reports import prunes
     from bkctl.ui.terminal import output
 
@@ -46,7 +51,7 @@ def remove(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Remove what the plan has, which is made once the repository's lock is held."""
+    """Take the repository lock, then build the removal plan, execute it and print the result."""
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import carry_out
     from bkctl.ui.reports import prunes
@@ -54,7 +59,7 @@ def remove(
 
     page = output.Page.of_stdout()
     removed: list[str] = []
-    storage.list_folders()  # or the lock would make a mistyped directory
+    storage.list_folders()  # fail on a mistyped path before the lock creates it
     with (
         stop_on_signal() as stop,
         repository_lock(
@@ -88,7 +93,7 @@ def remove(
 
 def _check(lock: RepositoryLock, stop: Stop) -> None:
     if stop.is_asked() and not interrupts.is_settled():
-        raise CancelledError(stop.signum, "the next prune does the rest")
+        raise CancelledError(stop.signum, "run bkctl prune to finish the removal")
     lock.check()
 
 

@@ -13,7 +13,8 @@ from bkctl.commands.repo.pin_tag_common import Names, mark
 from bkctl.errors import UsageError
 
 HELP = """\
-Tags are words of your own, for bkctl list and for bkctl prune --keep-tag.
+Tags are labels of your choice. bkctl list shows them, and bkctl prune --keep-tag keeps backups by
+tag.
 
 \b
 Example:
@@ -21,20 +22,24 @@ Example:
   bkctl tag 20261123T101500.000Z-full --remove monthly --add audit-2026 --storage local:///backups
 
 \b
-Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
-option: nothing was changed; 6 another run holds the repository's lock;
+Exit codes: 0 success; 1 failure; 2 no such backup, the backup is unfinished, or
+invalid option, nothing was changed; 6 another run holds the repository lock;
 129/130/143 interrupted.
 """
 
 Add = Annotated[
-    list[str] | None, typer.Option("--add", metavar="TAG", help="Add this tag; repeatable.")
+    list[str] | None,
+    typer.Option("--add", metavar="TAG", help="Add this tag to the backups (repeatable)."),
 ]
 Remove = Annotated[
-    list[str] | None, typer.Option("--remove", metavar="TAG", help="Remove this tag; repeatable.")
+    list[str] | None,
+    typer.Option("--remove", metavar="TAG", help="Remove this tag from the backups (repeatable)."),
 ]
 Set = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="TAG", help="Have this tag in place of all others; repeatable."),
+    typer.Option(
+        "--set", metavar="TAG", help="Replace all existing tags with this tag (repeatable)."
+    ),
 ]
 
 
@@ -52,9 +57,9 @@ def tag(
     from bkctl.repository.backup_dir.pins_tags import Marks, check_tag
 
     if not (add or remove or set_):
-        raise UsageError("nothing to change; give --add, --remove or --set")
+        raise UsageError("no tag change was requested; specify --add, --remove or --set")
     if set_ and (add or remove):
-        raise UsageError("--set excludes --add and --remove; give one or the other")
+        raise UsageError("--set cannot be used with --add or --remove; specify one or the other")
     for tag_given in (*(add or ()), *(remove or ()), *(set_ or ())):
         check_tag(tag_given)
 

@@ -9,15 +9,15 @@ from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.repo.pin_tag_common import Names, mark
 
 HELP = """\
-What the backup builds on can go again, too, unless something else keeps it. Tags stay.
+Its base backups can be pruned again too, unless another rule keeps them. Tags are not changed.
 
 \b
 Example:
   bkctl unpin 20261123T101500.000Z-full --storage local:///backups
 
 \b
-Exit codes: 0 done; 1 failed; 2 no such backup, or an unfinished one, or a bad
-option: nothing was changed; 6 another run holds the repository's lock;
+Exit codes: 0 success; 1 failure; 2 no such backup, the backup is unfinished, or
+invalid option, nothing was changed; 6 another run holds the repository lock;
 129/130/143 interrupted.
 """
 

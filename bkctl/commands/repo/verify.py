@@ -1,4 +1,4 @@
-"""`bkctl verify`: proves backups whole, by themselves or against a store."""
+"""`bkctl verify`: checks backups for corruption, and optionally compares them with stores."""
 
 from __future__ import annotations
 
@@ -40,37 +40,39 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 HELP = """\
+Verifies the newest backup, the named backups, or all backups (--all).
+
 \b
---level size    every file is there with its size; backupmeta and
-                report.json agree; the base backups are there, too.
-                Other files in the directory are a notice, not an error
+--level size    every file exists and has the right size, backupmeta and
+                report.json agree, and the base backups exist.
+                Other files in the directory cause a notice, not an error
 --level sha256  also the SHA-256 of every file (the default)
 --level deep    also every block and record: checksums, order, ranges,
-                timestamps, counts, crc64xor, and long values
+                timestamps, counts, crc64xor, and default CF values
 
-With --against, the backup is also compared with a store, as of the backup's own timestamps; with
---region-map too, keys are missed that lie where the backup has no file. Encrypted files cannot be
-checked and are told as damage.
+With --against, the backup is also compared with a store as of the backup's timestamps. Add
+--region-map to also detect keys in ranges for which the backup has no file. Without their
+encryption key, encrypted files cannot be checked and are reported as corrupt.
 
-An incremental backup is compared with all it builds on: what the chain shows at its end with what
-the store shows as of then. Each key that differs is told with its cause, where there is a trace of
-one. Keys of which the store no longer has what they were, as garbage collection has come past the
-backup's end, are counted by themselves, and are no difference. How far it has come is what
---gc-safe-point says, or --pd; without either it is concluded from what the store has left.
+An incremental backup is compared together with its base backups: the chain's data at its end
+against the store's data at that time. Each differing key is reported with its cause, if that can be
+determined. If GC has passed the backup's end and removed the old version of a key, the key is
+counted separately and is not a difference. The GC safe point comes from --gc-safe-point or --pd;
+without either, it is inferred from the store's data.
 
-With --against given more than once, the stores are one cluster: what is compared is what a backup
-of them would read, each region where the raft log is the newest. With --region-map store that holds
-of a single store, too. Keys that no store can tell are an error (--allow-minority compares with
-what fewer than a majority of a region's voters have).
+If --against is repeated, the stores are read as one cluster, as in a backup: each Region comes from
+the store with the newest Raft log. With --region-map store, this also applies to a single store.
+Keys that no store can provide are an error; --allow-minority also compares Regions that have no
+Raft quorum.
 
-With --subset 2/7, only the second of seven parts of each backup's files is read. Parts have about
-as many bytes each, and a file stays in its own: seven runs read all. With --subset 5%, it is the
-next 5% each day. Descriptions, names and sizes are checked of all files all the same.
+--subset 2/7 reads only the second of seven subsets of each backup's files. The subsets are of
+similar size and a file always stays in the same one, so seven runs read everything. --subset 5%
+reads the next 5% each day. Backup metadata, file names and sizes are still checked for all files.
 
 For a br log backup, verify reports the time range and checks the presence and the size of the data
 files, at every level.
 
-With --all or several names, --json prints a list. With --store-id, the newest or --all are those of
+With --all or several names, --json prints a list. --store-id limits the newest backup or --all to
 one store.
 
 \b
@@ -81,20 +83,35 @@ Example:
   bkctl verify 20261123T101500.000Z-full --against /var/lib/tikv --region-map store
 
 \b
-Exit codes: 0 whole; 1 not finished, a file or worker failed; 2 no such
-backup, bad option; 5 damaged, or not what the store has; 129/130/143 interrupted.
+Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
+failed; 2 no such backup, or invalid option; 5 a backup is corrupt or differs
+from the store; 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
 Names = Annotated[
-    list[str] | None, typer.Argument(metavar="[NAME]...", help="Backups; default: the newest.")
+    list[str] | None,
+    typer.Argument(
+        metavar="[NAME]...", help="Names of the backups to verify (default: the newest)."
+    ),
 ]
-LevelOption = Annotated[Level, options.option("--level", help="How thoroughly files are checked.")]
+LevelOption = Annotated[
+    Level,
+    options.option(
+        "--level",
+        help="How thoroughly to check backup files: by size, by SHA-256, or every record (deep).",
+    ),
+]
 All = Annotated[bool, typer.Option("--all", help="Verify every complete backup.")]
 SubsetOption = Annotated[
     str | None,
     options.option(
-        "--subset", metavar="PART", help="Read only a part of the files: 2/7, or 5% each day anew."
+        "--subset",
+        metavar="PART",
+        help=(
+            "Read only a subset of the backup files: 2/7 is the second of seven subsets, and "
+            "5% is a different 5% each day."
+        ),
     ),
 ]
 AgainstDbs = Annotated[
@@ -102,13 +119,18 @@ AgainstDbs = Annotated[
     options.option(
         "--against",
         metavar="DB",
-        help="A store to compare with; given more than once, or as a pattern: those of a cluster.",
+        help=(
+            "Compare the backup with the TiKV store in this directory. For several stores of "
+            "one cluster, repeat the option or use a pattern."
+        ),
     ),
 ]
 Pd = Annotated[
     str | None,
     options.option(
-        "--pd", metavar="URL", help="Ask this PD for --region-map pd, and for the GC safe point."
+        "--pd",
+        metavar="URL",
+        help="PD address, used for --region-map pd and to get the GC safe point.",
     ),
 ]
 GcSafePoint = Annotated[
@@ -117,7 +139,7 @@ GcSafePoint = Annotated[
         "--gc-safe-point",
         metavar="TS",
         parser=options.parse_ts,
-        help="Up to where garbage collection has come in the store; default: what --pd says.",
+        help="GC safe point of the store in --against (default: fetched from --pd).",
     ),
 ]
 
@@ -141,12 +163,12 @@ def verify(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Verify backups and show what is wrong with them."""
+    """Verify backups and print the problems that were found."""
     from bkctl.maintain.verify.verifier import Verifier, failed_verification
     from bkctl.ui.progress.listeners import make_listener
 
     if every and names:
-        raise UsageError("--all and names exclude each other; give one of them")
+        raise UsageError("--all cannot be used with backup names; specify one or the other")
     part = None if subset is None else _subset(subset, level, is_against=bool(against))
     openings = access.openings(against, name="--against")
     secured = tls.make()
@@ -175,7 +197,7 @@ def verify(
                 _print(Page.of_stdout(), found[-1])
     documents = [verification.to_json_dict() for verification in found]
     document = documents if every or len(names or ()) > 1 else documents[0]
-    _tell(found, document)
+    _record_outcome(found, document)
     if output.json:
         print_json(document)
     code = _exit_code(found)
@@ -183,8 +205,8 @@ def verify(
         raise typer.Exit(code)
 
 
-def _tell(found: list[Verification], document: object) -> None:
-    """Tell those who watch over it, and a log for machines."""
+def _record_outcome(found: list[Verification], document: object) -> None:
+    """Log each backup's result, and record the totals for hooks and metrics."""
     for each in found:
         fields = {"name": each.name, "status": each.status, "files": each.files}
         log.detail(
@@ -210,7 +232,7 @@ def _failures(found: Verification) -> Iterator[Failure]:
     yield from (Failure("other", f"{found.name}: {error}") for error in found.errors)
     if found.status == "differs" and found.differences is not None:
         count = found.differences.total
-        yield Failure("other", f"{found.name}: {count:,} keys are not as in the store")
+        yield Failure("other", f"{found.name}: {count:,} keys differ from the store")
 
 
 def _against(
@@ -227,8 +249,8 @@ def _against(
     first, *others = openings
     if others and region_map not in (None, "store"):
         raise UsageError(
-            "the regions of several stores are those of their own records; give --region-map "
-            "store, or leave it out"
+            "with several stores, Regions must come from the stores' own records; specify "
+            "--region-map store, or remove --region-map"
         )
     return Against(
         first,
@@ -241,7 +263,7 @@ def _against(
 
 
 def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> int | None:
-    """Up to where garbage collection has come; None where nobody says."""
+    """Return the GC safe point from --gc-safe-point or PD, or None if it is unknown."""
     if given is not None or pd is None:
         return given
     from bkctl.regions.safe_point import fetch_gc_safe_point
@@ -249,7 +271,7 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     try:
         return fetch_gc_safe_point(pd, tls)
     except UsageError as e:
-        options.notify(f"how far garbage collection has come is not known: {e}")
+        options.notify(f"cannot get the GC safe point from PD: {e}")
         return None
 
 
@@ -262,7 +284,7 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
         raise UsageError(f"--subset: {e}") from None
     if level is Level.SIZE or is_against:
         given = "--against compares all keys" if is_against else "--level size reads no file"
-        raise UsageError(f"{given}; leave --subset out")
+        raise UsageError(f"{given}, so --subset does not apply; remove --subset")
     return part
 
 
@@ -275,9 +297,9 @@ def _exit_code(found: list[Verification]) -> int:
 
 def _print(page: Page, found: Verification) -> None:
     verdict = {
-        "ok": "whole" if found.part_read is None else "whole as far as it was read",
-        "damaged": format_count(len(found.damages), "thing") + " wrong",
-        "differs": "whole, but not what the store has",
+        "ok": "valid" if found.part_read is None else "valid in the subset that was read",
+        "damaged": format_count(len(found.damages), "problem") + " found",
+        "differs": "valid, but differs from the store",
         "failed": "not verified",
     }[found.status]
     read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""
@@ -299,7 +321,7 @@ def _print(page: Page, found: Verification) -> None:
         page.line(f"  gap: {with_names(str(hole))}")
     if found.uncovered:
         keys = with_names(str(found.uncovered))
-        page.line(f"  not in it, as it never covered them: keys {keys}")
+        page.line(f"  the backup never covered keys {keys}")
     if found.differences is not None:
         _print_differences(page, found)
 
@@ -316,30 +338,31 @@ def _print_differences(page: Page, found: Verification) -> None:
         what = f"{difference.what}: {why}" if why else difference.what
         page.line(f"    {key_in_hex(difference.raw_key)} ({shown}): {what}")
     for cause, total in (differences.causes or {}).items():
-        page.line(f"  of them {total:,}: {cause.phrase or 'nothing tells why'}")
-    for line in _since(differences.since):
+        page.line(f"  {total:,} of them: {cause.phrase or 'the cause is unknown'}")
+    for line in _describe_later_changes(differences.since):
         page.line(f"  {line}")
     if differences.alone:
-        page.line(f"  compared without what it builds on: {differences.alone}")
+        page.line(f"  compared without its base backups: {differences.alone}")
 
 
-def _since(since: Since) -> Iterator[str]:
-    """What cannot be told of a chain any more, as the store has moved on."""
+def _describe_later_changes(since: Since) -> Iterator[str]:
+    """Yield a line for each group of keys that later changes in the store make incomparable."""
     if since.changed:
         have = "has" if since.changed == 1 else "have"
         yield (
-            f"{format_count(since.changed, 'key')} {have} changed since, and the store no longer "
-            "has what they were"
+            f"{format_count(since.changed, 'key')} {have} changed since the backup, and the store "
+            "no longer has the old values to compare"
         )
     if since.gone:
         are = "is" if since.gone == 1 else "are"
         yield (
-            f"{format_count(since.gone, 'key')} {are} gone from the store: deleted since, or "
-            "before, with the delete record collected before a backup saw it; nothing tells which"
+            f"{format_count(since.gone, 'key')} {are} gone from the store: deleted either after "
+            "the backup, or before it with the delete record garbage-collected before any backup "
+            "saw it"
         )
     if since.expired:
         have = "has" if since.expired == 1 else "have"
-        yield f"{format_count(since.expired, 'key')} {have} expired since"
+        yield f"{format_count(since.expired, 'key')} {have} expired since the backup"
 
 
 def _print_rest(page: Page, more: int) -> None:

@@ -1,4 +1,4 @@
-"""`bkctl restore`: makes a RocksDB directory from a backup and all it builds on."""
+"""`bkctl restore`: restores a backup chain into a cluster or a RocksDB directory."""
 
 from __future__ import annotations
 
@@ -48,86 +48,113 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 HELP = """\
-The directory is there to read keys from: with bkctl (verify --against DIR), ldb or any other
-RocksDB tool. It is no data directory that TiKV starts on.
+Select the backup by NAME, with latest (the default), or with --at TS for the newest backup that
+ends at or before TS. Add --store-id if the repository has backups of several stores. An incremental
+backup is restored together with its base backups. Every file is verified first: its hash, its
+blocks and its key order. --start-key and --end-key restore only a key range. --filter restores the
+rows and indexes of the matching TiDB tables, by their names at the time of the backup.
 
-Which one: its name, latest (the default), or --at TS for the newest that ends there or before;
-where the repository has those of several stores, with --store-id. An incremental backup brings its
-base along. Every file is verified first: its hash, and that each block and the order of its keys
-are sound. --to must not exist, or be an empty directory; it appears in one step when all is done,
-and not at all if anything is damaged.
+With --pd on the command line, the data is ingested into a running TiKV cluster through TiKV's
+import service, and is available immediately (docs/restore.md). The cluster must not contain any of
+the keys, and its current timestamp must be later than the backup's. During the restore, stores are
+in import mode and PD's schedulers are paused; both are reverted however the restore ends. If the
+restore fails, the ingested data stays, and --resume continues from there.
 
-What a restore had fetched when it failed or was killed stays beside it (DIR.bkctl-tmp-...), and the
-next one to the same place goes on from there; remove it if there is to be none. --update brings a
-directory that an earlier restore made up to date: only files that it lacks are fetched, and it
-changes in one step. It must be as it was made: a directory that was written to is refused.
+With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
+with --rename, new names (docs/undo.md). A table gets its final name only when it is complete.
 
-With --start-key and --end-key only those keys are restored, with --filter the rows and indexes of
-those of TiDB's tables, by their names at the backup's end. Files of a local backup are hard-linked
-where possible: do not change the owner or mode of files in the new directory, as the backup shares
-them. The directory is its user's alone to read, or with --group-readable the group's too.
+With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
+or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
+directory appears atomically when the restore is complete, and not at all if the backup is corrupt.
 
-With --pd on the command line it goes into a living TiKV cluster instead, by TiKV's import service,
-to be served at once (docs/restore.md). The cluster must hold none of the keys, and its clock be
-beyond the backup's end. Stores are in import mode meanwhile, and PD's schedulers paused; both end
-with the restore, however it ends. What was restored when it failed stays, and --resume goes on from
-there.
+If a restore into a directory fails or is killed, the downloaded files stay in DIR.bkctl-tmp-...,
+and the next restore to DIR reuses them. Remove that directory if you will not retry. --update
+brings a previously restored directory up to date atomically, and downloads only the missing files.
+It refuses a directory that has been written to.
 
-With --tidb as well, tables of TiDB come into a cluster in use, beside those that it has, under new
-ids and, with --rename, new names (docs/undo.md). They get their names when they are whole.
+Files of a local backup are hard-linked where possible. Do not change their owner or mode in the new
+directory, because the backup shares them. Only the owner can read the directory, unless you specify
+--group-readable.
 
 \b
 Example:
-  bkctl restore latest --storage local:///backups --to /var/lib/restored
+  bkctl restore latest --storage /backups --pd 10.0.0.1:2379   # empty cluster
+  bkctl restore --storage /backups --pd 10.0.0.1:2379 --tidb 10.0.0.1:4000 \\
+      --filter shop.orders --rename shop.orders=shop.orders_old   # one table
+  bkctl restore latest --storage /backups --to /var/lib/restored   # directory
+  bkctl restore latest --storage gcs://bucket/backups --pd 10.0.0.1:2379 --verify
   bkctl restore --at 2026-11-23T10:15:00Z --storage /backups --to /tmp/db --dry-run
   bkctl restore --storage gcs://bucket/backups --to /var/lib/restored --update --rate-limit 50MiB
-  bkctl restore latest --storage gcs://bucket/backups --pd 10.0.0.1:2379 --verify
-  bkctl restore --storage /backups --pd 10.0.0.2:2379 --tidb 10.0.0.2:4000 --filter shop.orders
 
 \b
-Exit codes: 0 restored, or planned; 1 failed; 2 no such backup, bad option or
-a --to that is not empty or was changed; 5 the backup is damaged, or --verify finds
-other data; 8 --tidb left out tables that it cannot restore;
-129/130/143 interrupted.
+Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
+invalid option, or --to is not empty or was modified; 5 the backup is corrupt,
+or --verify found different data; 8 --tidb skipped tables that it cannot
+restore; 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
 
 Backup = Annotated[
-    str | None, typer.Argument(metavar="[NAME]", help="The backup; default: latest.")
+    str | None,
+    typer.Argument(metavar="[NAME]", help="Name of the backup to restore (default: latest)."),
 ]
 Name = Annotated[
-    str | None, option("--name", metavar="NAME", help="The backup's name, given as an option.")
+    str | None,
+    option(
+        "--name",
+        metavar="NAME",
+        help="Name of the backup to restore, as an alternative to the NAME argument.",
+    ),
 ]
 Partial = Annotated[
     bool,
-    option("--partial", help="Take a partial backup, which lacks what its store had lost."),
+    option(
+        "--partial",
+        help=(
+            "Allow restoring a partial backup, which omits the keys that a corrupt store had lost."
+        ),
+    ),
 ]
 
 
 class Directory(OptionGroup, frozen=True):
-    """Into a directory"""
+    """Restore into a directory"""
 
-    to: Annotated[Path | None, option("--to", metavar="DIR", help="The directory to make.")] = None
-    update: Annotated[bool, option("--update", help="Bring what --to holds up to date.")] = False
+    to: Annotated[
+        Path | None,
+        option("--to", metavar="DIR", help="RocksDB directory to create from the backup."),
+    ] = None
+    update: Annotated[
+        bool,
+        option(
+            "--update",
+            help="Update a previously restored --to directory, downloading only missing files.",
+        ),
+    ] = False
 
 
 class Fetching(OptionGroup, frozen=True):
-    """How files are fetched"""
+    """Downloading backup files"""
 
-    no_verify: Annotated[bool, option("--no-verify", help="Take files as they are, unread.")] = (
-        False
-    )
+    no_verify: Annotated[
+        bool, option("--no-verify", help="Do not verify backup files before restoring them.")
+    ] = False
     jobs: Annotated[
         int | None,
-        option("--jobs", metavar="N", min=1, help="Files at a time, 4 a core at most; default: 4."),
+        option(
+            "--jobs",
+            metavar="N",
+            min=1,
+            help="Number of files to process in parallel (default: 4, at most 4 per core).",
+        ),
     ] = None
     rate_limit: Annotated[
         str | None,
         option(
             "--rate-limit",
             metavar="SIZE",
-            help="Bytes a second from storage, like 50MiB; default: all.",
+            help=("Maximum bytes per second read from storage, such as 50MiB. Default: unlimited."),
         ),
     ] = None
     work_dir: WorkDir = None
@@ -154,17 +181,20 @@ def restore(
     progress: Progress = ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Restore a backup and say what came of it."""
+    """Restore a backup and report the result."""
     from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
 
     given = [choice for choice in (backup, name, backups.at) if choice is not None]
     if len(given) > 1:
-        raise UsageError("NAME, --name and --at exclude each other; give one of them")
+        raise UsageError("NAME, --name and --at cannot be used together; specify only one")
     if directory.update and tables:
-        raise UsageError("--update and --filter exclude each other: tables change their keys")
+        raise UsageError(
+            "--update and --filter cannot be used together, because a table's keys can "
+            "change between backups. Restore into a new directory instead"
+        )
     if tidb.rename and tidb.tidb is None:
-        raise UsageError("--rename is for tables that a TiDB creates; give --tidb")
-    pd = _cluster_meant(ctx, cluster.pd, directory.to)
+        raise UsageError("--rename applies only to tables restored through TiDB; specify --tidb")
+    pd = _target_pd(ctx, cluster.pd, directory.to)
     cipher = encryption.cipher()
     first, last = _window(keys, backups, backup or name, cipher)
     request = RestoreRequest(
@@ -188,7 +218,10 @@ def restore(
         into = cluster.request(request, pd, tls.make(), fetching.work_dir)
         if tidb.tidb is not None:
             if cluster.as_new:
-                raise UsageError("--tidb and --as-new exclude each other: new tables, or old keys")
+                raise UsageError(
+                    "--tidb and --as-new cannot be used together. Use --tidb to create new "
+                    "tables, or --as-new to overwrite existing keys"
+                )
             code = into_tidb(into, tidb.tidb, tidb, output.json, dry_run=dry_run)
         elif cluster.as_new:
             code = put_back(into, progress, output.json, dry_run=dry_run)
@@ -203,7 +236,10 @@ def restore(
         ("--disable-ttl", cluster.disable_ttl),
     ):
         if is_given:
-            raise UsageError(f"{option_name} is for a living cluster; give --pd, or leave it out")
+            raise UsageError(
+                f"{option_name} applies only to a restore into a running cluster; specify "
+                f"--pd instead of --to, or remove {option_name}"
+            )
     findings = _plan(request, output.json) if dry_run else _restore(request, progress, output.json)
     if findings:
         raise typer.Exit(5)
@@ -212,11 +248,11 @@ def restore(
 def _window(
     keys: KeysOfKeyspace, backups: BackupChoice, name: str | None, cipher: Cipher | None
 ) -> tuple[bytes, bytes]:
-    """The keys that are asked for, by names of tables as of the backup's end.
+    """Return the start and end keys to restore, resolving table names as of the backup's end.
 
-    Those of a keyspace begin as the backup's mode has it.
+    The prefix of a keyspace depends on whether the backup is RawKV or transactional.
     """
-    keys.check_in_backup()  # what is wrong is told before anything is read
+    keys.check_in_backup()  # report invalid options before reading the repository
     if keys.named:
         from bkctl.repository.read.chain_reader import open_chain
 
@@ -234,16 +270,25 @@ def _window(
     return keys.window_of(None, None, is_raw=chain[-1].facts.mode == "raw")
 
 
-def _cluster_meant(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:
-    """The PD to restore to, if it was named for this: a backup's settings have one, too."""
+def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:
+    """Return the PD address to restore into, or None to restore into a directory.
+
+    Only the command line can select the cluster, because the configuration may set --pd for
+    backups.
+    """
     if pd is None:
         return None
     if value_origin(ctx, "pd"):
         if to is None:
-            raise UsageError("give --to DIR, or on the command line the --pd of the cluster meant")
+            raise UsageError(
+                "no restore target: specify --to DIR, or the target cluster's --pd on the "
+                "command line"
+            )
         return None
     if to is not None and not value_origin(ctx, "to"):
-        raise UsageError("--to and --pd exclude each other: a directory, or a cluster")
+        raise UsageError(
+            "--to and --pd cannot be used together; restore into either a directory or a cluster"
+        )
     return pd
 
 
@@ -257,9 +302,9 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
         print_json(_document(request.target, plan, plan.findings, status))
     else:
         page = Page.of_stdout()
-        would = "would be brought up to date" if request.update else "would be made"
+        would = "would be updated" if request.update else "would be created"
         would = "is up to date" if plan.is_held else would
-        page.line(f"{page.bold(str(request.target))}: {would}, nothing is done")
+        page.line(f"{page.bold(str(request.target))}: {would} (dry run)")
         _print_plan(page, plan)
         _print_findings(page, plan.findings)
     return plan.findings
@@ -297,10 +342,12 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     for hole in plan.holes:
         log.warning("gaps", f"not restored: {hole}")
     if plan.uncovered:
-        message = f"not in the backup, which never covered them: keys {plan.uncovered}"
+        message = f"the backup never covered keys {plan.uncovered}, so they are not restored"
         log.warning("gaps", message, gaps=len(plan.uncovered.ranges))
     if plan.chain[-1].facts.is_lacking and not (plan.holes or plan.uncovered):
-        message = f"{plan.chain[-1].name} may lack writes that the cluster acknowledged"
+        message = (
+            f"backup {plan.chain[-1].name} may be missing writes that the cluster acknowledged"
+        )
         log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
         keys = KeySet((plan.limited_to,))
@@ -339,16 +386,18 @@ def _document(
 
 def _print_result(page: Page, result: RestoreResult) -> None:
     if result.findings:
-        page.line(f"{page.bold(str(result.target))}: not made, as the backup is damaged")
+        page.line(f"{page.bold(str(result.target))}: not created, because the backup is corrupt")
         _print_findings(page, result.findings)
         return
     done = f"restored in {format_duration(result.seconds)}"
     page.line(f"{page.bold(str(result.target))}: {'up to date' if result.plan.is_held else done}")
     _print_plan(page, result.plan)
-    came = ", ".join(f"{format_count(count)} {how.value}" for how, count in result.counts if count)
-    if came:
-        page.line(f"  how     {came}")
-    page.line("  use     read keys from it with any RocksDB tool; TiKV does not start on it")
+    methods = ", ".join(
+        f"{format_count(count)} {how.value}" for how, count in result.counts if count
+    )
+    if methods:
+        page.line(f"  how     {methods}")
+    page.line("  use     read this directory with any RocksDB tool; TiKV cannot start on it")
 
 
 def _print_plan(page: Page, plan: RestorePlan) -> None:
@@ -357,9 +406,9 @@ def _print_plan(page: Page, plan: RestorePlan) -> None:
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
     parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
     if plan.partial:
-        parts.append(f"{format_count(plan.partial)} of them in part")
+        parts.append(f"{format_count(plan.partial)} of them partially used")
     if plan.left_out:
-        parts.append(f"{format_count(plan.left_out)} left out")
+        parts.append(f"{format_count(plan.left_out)} skipped")
     page.line(f"  files   {', '.join(parts)}")
 
 

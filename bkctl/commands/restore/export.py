@@ -1,4 +1,4 @@
-"""`bkctl export`: writes tables as Parquet, CSV or SQL, out of backups or straight from stores."""
+"""`bkctl export`: writes tables as Parquet, CSV or SQL, from a backup or directly from stores."""
 
 from __future__ import annotations
 
@@ -45,15 +45,16 @@ if TYPE_CHECKING:
     from bkctl.export.sources.source import Contents
 
 HELP = """\
-Tables as files, with no cluster: of a backup with all it builds on (its NAME, latest, the default,
-or --at TS for the newest that ends there or before), or straight from the stores of a TiKV cluster
-(--db), be it dead. Files are named as TiDB's dumpling names them, with the statements that make
-databases and tables beside them. A CSV or SQL export includes load.sh, which loads it into TiDB,
-MySQL or MariaDB, and lightning.toml for TiDB Lightning. Generated columns are left out of the rows.
+No running cluster is needed. The source is either a backup chain (NAME, latest by default, or --at
+TS for the newest backup that ends at or before TS) or the stores of a TiKV cluster (--db), even an
+offline one. Files are named as in Dumpling, and include the CREATE DATABASE and CREATE TABLE
+statements. A CSV or SQL export includes load.sh, which loads it into TiDB, MySQL or MariaDB, and
+lightning.toml for TiDB Lightning. Generated columns are omitted from the rows.
 
-Keys of no table (TiKV without TiDB, raw pairs) come as a table tikv.pairs: key, value, time of
-commit, expiry. --to must be empty; it is whole once it has a file metadata. What a type of Parquet
-cannot hold (0000-00-00) is written as text in that column, and said.
+Keys that belong to no table (TiKV without TiDB, or RawKV data) are exported as the table tikv.pairs
+with the key, value, commit time and expiry time. --to must be empty; the export is complete once it
+contains a file named metadata. If a Parquet type cannot represent a value (0000-00-00), that column
+is written as text, with a warning.
 
 \b
 Example:
@@ -62,30 +63,30 @@ Example:
   bkctl export --storage /backups --to /exports/sql --format sql --at 2026-11-24T01:00:00Z
 
 \b
-Exit codes: 0 exported; 1 failed; 2 bad option, unreadable input, or --to is not
-free: nothing was started; 3 some ranges failed, what is finished is kept for
---resume; 4 the same, all of them on locked keys; 5 the backup is damaged;
-6 another run writes there; 7 of some regions fewer than a majority of voters
-were available (--allow-minority); 8 rows were left out (--skip-damaged), or
-tables that bkctl cannot export; 129/130/143 interrupted.
+Exit codes: 0 exported; 1 failure; 2 invalid option, unreadable input or --to
+is not empty, nothing was started; 3 some key ranges failed, and finished ranges
+are kept for --resume; 4 like 3, but all ranges failed because of transaction
+locks; 5 the backup is corrupt; 6 another run is writing to --to; 7 some Regions
+had no Raft quorum (--allow-minority); 8 rows were skipped (--skip-damaged), or
+some tables cannot be exported; 129/130/143 interrupted.
 """
 _OF_BACKUPS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
 _OF_STORES = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
     | {"master_key"}
 )
-"""Options that only one of the two has a use for."""
+"""The options that apply only to exports from backups, and only to exports from stores."""
 _FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
 _MAX_SHOWN = 50
 _SALVAGE_HINT = (
-    "--skip-damaged leaves out what a damaged store cannot tell; of a cluster's stores, leave the "
-    "damaged one out"
+    "use --skip-damaged to skip the unreadable data of a corrupt store. If you export from "
+    "several stores, remove the corrupt one from --db instead"
 )
-_EMPTY = "there was nothing to export as of then"
+_EMPTY = "the export is empty: no rows exist at the selected time"
 
 
 class Format(str, Enum):
-    """What rows are written as."""
+    """The file format of exported rows."""
 
     PARQUET = "parquet"
     CSV = "csv"
@@ -102,7 +103,7 @@ class Codec(str, Enum):
 
 
 class KeysAs(str, Enum):
-    """How keys of no table are written."""
+    """The output format of keys that belong to no table."""
 
     HEX = "hex"
     ESCAPED = "escaped"
@@ -111,41 +112,61 @@ class KeysAs(str, Enum):
 
 Names = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[NAME]", help="The backup; default: latest."),
+    typer.Argument(metavar="[NAME]", help="Name of the backup to export (default: latest)."),
 ]
 
 
 class Files(OptionGroup, frozen=True):
-    """Files"""
+    """Output files"""
 
     to: Annotated[
         str | None,
-        option("--to", metavar="DIR|URL", help="An empty folder, here or in a cloud's storage."),
+        option(
+            "--to",
+            metavar="DIR|URL",
+            help="Empty directory or object storage URL to write the export to.",
+        ),
     ] = None
-    format: Annotated[Format, option("--format", help="What rows are written as.")] = Format.CSV
+    format: Annotated[Format, option("--format", help="File format of the exported rows.")] = (
+        Format.CSV
+    )
     file_size: Annotated[
-        str, option("--file-size", metavar="SIZE", help="After how many bytes a file ends.")
+        str,
+        option(
+            "--file-size", metavar="SIZE", help="Start a new output file after this many bytes."
+        ),
     ] = "256MiB"
     compression: Annotated[
         Codec | None,
-        option("--compression", help="Default: zstd for parquet, none for csv and sql."),
+        option(
+            "--compression",
+            help=(
+                "Compression of the output files. Default: zstd for Parquet, none for CSV and SQL."
+            ),
+        ),
     ] = None
     time_zone: Annotated[
         str,
         option(
-            "--time-zone", metavar="ZONE", help="CSV: the zone of TIMESTAMPs, like Europe/Berlin."
+            "--time-zone",
+            metavar="ZONE",
+            help="Time zone of TIMESTAMP values in CSV files, such as Europe/Berlin.",
         ),
     ] = "UTC"
     key_format: Annotated[
-        KeysAs, option("--key-format", help="How keys of no table are written.")
+        KeysAs, option("--key-format", help="Output format of keys that belong to no TiDB table.")
     ] = KeysAs.HEX
 
     def codec(self) -> str:
-        """How files are compressed; UsageError for what the format does not have."""
+        """Return the compression codec's name; raise UsageError if the format
+        does not support it.
+        """
         if self.compression is None:
             return "zstd" if self.format is Format.PARQUET else "none"
         if self.compression is Codec.SNAPPY and self.format is not Format.PARQUET:
-            raise UsageError("--compression snappy is for parquet; choose zstd, gzip or none")
+            raise UsageError(
+                "--compression snappy requires --format parquet; choose zstd, gzip or none"
+            )
         return self.compression.value
 
 
@@ -155,13 +176,18 @@ At = Annotated[
         "--at",
         metavar="TS",
         parser=parse_ts,
-        help="As of when: the newest backup up to then, or the stores at that time.",
+        help=(
+            "Export the newest backup up to this time or, with --db, the stores' data as of "
+            "this time."
+        ),
     ),
 ]
-Resume = Annotated[bool, option("--resume", help="Continue an unfinished export in --to.")]
+Resume = Annotated[bool, option("--resume", help="Resume an interrupted export in --to.")]
 SkipDamaged = Annotated[
     bool,
-    option("--skip-damaged", help="Leave out what is damaged, and list it."),
+    option(
+        "--skip-damaged", help="Skip corrupt data instead of failing, and list the skipped keys."
+    ),
 ]
 
 
@@ -187,7 +213,7 @@ def export(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Export tables and say what came of it."""
+    """Export tables and report the result."""
     request = _request(
         files, tables, access, bounded_jobs(jobs), rate_limit, resume, allow_gaps, skip_damaged
     )
@@ -230,29 +256,38 @@ def export(
                 )
     tell(report, as_json=output.json)
     if report.is_cancelled:
-        raise CancelledError(stop.signum, "--resume goes on with what is finished")
+        raise CancelledError(
+            stop.signum, "to continue the export, run the same command with --resume"
+        )
     if code := exit_code(report):
         raise typer.Exit(code)
 
 
 def _is_of_stores(ctx: typer.Context, storage: str | None) -> bool:
-    """Whether --db counts and not --storage: a backup's settings have both."""
+    """Return whether to export from --db rather than --storage.
+
+    The configuration may set both for backups, so the one on the command line wins.
+    """
     if storage is None:
         return True
     by_hand = [name for name in ("db", "storage") if not value_origin(ctx, name)]
     if len(by_hand) > 1:
-        raise UsageError("--db and --storage exclude each other: stores, or backups")
+        raise UsageError(
+            "--db and --storage cannot be used together; export from either stores or a backup"
+        )
     return by_hand == ["db"]
 
 
 def _check_options(ctx: typer.Context, *, is_of_stores: bool) -> None:
-    """Raise UsageError for options that were given by hand, and would change nothing."""
+    """Raise UsageError for a command-line option that does not apply to the export's source."""
     unread = _OF_BACKUPS if is_of_stores else _OF_STORES
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
             what = "stores (--db)" if is_of_stores else "backups (--storage)"
-            raise UsageError(f"{parameter.opts[0]} says nothing of {what}; leave it out")
+            raise UsageError(
+                f"{parameter.opts[0]} does not apply to an export from {what}; remove it"
+            )
 
 
 def _request(
@@ -276,7 +311,9 @@ def _request(
 
     zone_of(files.time_zone)
     if files.format is not Format.CSV and files.time_zone != "UTC":
-        raise UsageError("--time-zone is for --format csv; others have TIMESTAMPs in UTC")
+        raise UsageError(
+            "--time-zone requires --format csv; other formats write TIMESTAMP values in UTC"
+        )
     return ExportRequest(
         to=typed_storage(to),
         file_format=files.format.value,
@@ -295,7 +332,7 @@ def _request(
 
 
 def exit_code(report: ExportReport) -> int:
-    """What the command ends with."""
+    """Return the exit code for an export's report."""
     kinds = {failure.kind for failure in report.failures}
     if kinds == {KeyIsLockedError.kind}:
         return _LOCKED
@@ -307,7 +344,7 @@ def exit_code(report: ExportReport) -> int:
 
 
 def tell(report: ExportReport, *, as_json: bool) -> None:
-    """Say what came of an export, or would."""
+    """Print an export's result or plan, log its warnings, and record it for hooks and metrics."""
     if redaction.is_on():
         report = without_names(report)
     _warn(report)
@@ -338,8 +375,8 @@ def _warn(report: ExportReport) -> None:
         count = len(report.minority)
         log.warning(
             "minority",
-            f"of {count:,} {'region' if count == 1 else 'regions'} fewer than a majority of voters "
-            "were available: what they lack of acknowledged writes, nobody knows",
+            f"{count:,} {'Region' if count == 1 else 'Regions'} had no Raft quorum (a majority of "
+            "voters), so acknowledged writes may be missing",
             regions=count,
         )
     reasons = dict.fromkeys((failure.kind, failure.message) for failure in report.failures)

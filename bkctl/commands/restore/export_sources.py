@@ -1,4 +1,4 @@
-"""What `bkctl export` reads: a backup with all it builds on, or stores."""
+"""Open the source of `bkctl export`: a backup chain, or TiKV stores."""
 
 from __future__ import annotations
 
@@ -36,17 +36,19 @@ def of_chain(
     encryption: Encryption,
     destination: Destination,
 ) -> contextlib.AbstractContextManager[Contents]:
-    """The backup that is meant, with all it builds on; what was begun goes on with its own."""
+    """Open the selected backup chain for export. A resumed export keeps its original backup."""
     from bkctl.export.sources.from_chain import chain_contents
 
     if names and len(names) > 1:
-        raise UsageError(f"{names[1]!a}: one backup at a time; give one NAME")
+        raise UsageError(
+            f"unexpected argument {names[1]!a}: export reads one backup at a time; specify one NAME"
+        )
     name = names[0] if names else None
     if name is not None and at is not None:
-        raise UsageError("NAME and --at exclude each other; give one of them")
+        raise UsageError("NAME and --at cannot be used together; specify only one")
     if backups.storage is None:
         raise UsageError(
-            "nothing to export is given; give --storage (like local:///backups) or --db (like "
+            "no source to export: specify --storage (such as local:///backups) or --db (such as "
             "/var/lib/tikv)"
         )
     if request.resume and name is None and at is None:
@@ -72,7 +74,10 @@ def stores_to_read(
     store_id: int | None,
     destination: Destination,
 ) -> BackupRequest:
-    """The stores, as a backup would read them; `more` is what a pattern without quotes gives."""
+    """Build a backup request that reads the stores for an export.
+
+    `more` holds the additional paths that the shell expands from an unquoted --db pattern.
+    """
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
     from bkctl.export.model.request import PIECE_SIZE
@@ -82,12 +87,12 @@ def stores_to_read(
     first, *others = access.openings(
         [*db, *(more or ())], api_version=raw.api_number, store_id=store_id
     )
-    if request.skips_damaged and not others:  # of several, a damaged one is to be left out
+    if request.skips_damaged and not others:  # with several stores, the user omits the corrupt one
         first = structs.replace(first, salvages=True)
     if at is None:
         check_clock(store.path for store in (first, *others))
-        begun = destination.begun().get("end_ts") if request.resume else None
-        at = begun if isinstance(begun, int) else parse_timestamp("now")
+        original_ts = destination.begun().get("end_ts") if request.resume else None
+        at = original_ts if isinstance(original_ts, int) else parse_timestamp("now")
     return BackupRequest(
         source=first,
         others=tuple(others),
@@ -107,12 +112,12 @@ def stores_to_read(
 
 
 def _regions(store_id: int | None) -> RegionMapLoader:
-    """The regions of the store's own records; a RocksDB that TiKV did not make has none."""
-    by_store, whole = region_map_loader("store", store_id), region_map_loader("none")
+    """Return a loader of the store's own Regions, or of one Region for a non-TiKV RocksDB."""
+    by_store, single_region = region_map_loader("store", store_id), region_map_loader("none")
 
     def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
-        # All are counted: to stop at the first would end the process that reads them.
-        return (by_store if sum(1 for _ in source.region_records()) else whole)(source)
+        # Count all records: stopping early would terminate the process that reads them.
+        return (by_store if sum(1 for _ in source.region_records()) else single_region)(source)
 
     return load
 
@@ -125,7 +130,9 @@ def of_stores(
     executor: LocalExecutor,
     is_cancelled: object,
 ) -> Iterator[Contents]:
-    """Stores, pinned and planned within the block."""
+    """Snapshot the stores and plan the export; yield their contents while the
+    snapshots are held.
+    """
     from bkctl.export.sources.from_stores import store_contents
 
     assert callable(is_cancelled)

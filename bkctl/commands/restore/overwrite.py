@@ -1,4 +1,4 @@
-"""`bkctl restore --pd --as-new`: puts keys back as they were, over what a cluster shows now."""
+"""`bkctl restore --pd --as-new`: resets keys in a running cluster to their state in a backup."""
 
 from __future__ import annotations
 
@@ -20,21 +20,30 @@ if TYPE_CHECKING:
 
 AsNew = Annotated[
     bool,
-    option("--as-new", help="With --pd: make the keys as the backup has them, by writes of now."),
+    option(
+        "--as-new",
+        help=(
+            "With --pd, reset existing data to the backup's state, deleting keys added since. "
+            "Writes use a new commit timestamp."
+        ),
+    ),
 ]
 
 
 def put_back(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Put the keys back, or only count what that would change; the exit code."""
+    """Reset the keys to the backup's state, or count the changes in a dry run; return 0."""
     from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.progress.transfer import TransferLine
 
     if request.resume:
-        raise UsageError("--as-new needs no --resume: run it again, and it goes on; leave it out")
+        raise UsageError(
+            "--as-new cannot be used with --resume. To continue an interrupted restore, run "
+            "the command again without --resume"
+        )
     if request.into_nonempty:
-        raise UsageError("--as-new is for keys that are there; leave --into-nonempty out")
+        raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
     line = TransferLine(progress.value)
     try:
         result = put_keys_back(
@@ -47,7 +56,7 @@ def put_back(
     finally:
         line.close()
     if result.uncovered:
-        message = f"not in the backup, and left as they are: keys {result.uncovered}"
+        message = f"the backup does not cover keys {result.uncovered}, so they are left unchanged"
         log.warning("gaps", message, gaps=len(result.uncovered.ranges))
     document = _document(request, result, dry_run=dry_run)
     tasks.tell(document, name=result.backups[-1])
@@ -83,20 +92,22 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
 def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
     counts = result.counts
     if dry_run:
-        state = "would be put back into, nothing is done"
+        state = "would be reset to the backup (dry run)"
     elif not counts.different:
-        state = "is as the backup already"
+        state = "already matches the backup"
     else:
-        state = f"put back in {format_duration(result.seconds)}"
+        state = f"reset to the backup in {format_duration(result.seconds)}"
     page.line(f"{page.bold(f'cluster {result.cluster_id}')}: {state}")
     page.line(f"  from    {' → '.join(result.backups)}")
     if result.end_ts:
         page.line(f"  as of   {result.end_ts} ({format_ts(result.end_ts)})")
     if result.tables:
         page.line(f"  tables  {format_names(result.tables)}")
-    verbs = ("come back", "change", "go") if dry_run else ("came back", "changed", "deleted")
+    verbs = (
+        ("to restore", "to change", "to delete") if dry_run else ("restored", "changed", "deleted")
+    )
     numbers = (counts.missing, counts.changed, counts.surplus)
-    told = [f"{number:,} {verb}" for number, verb in zip(numbers, verbs, strict=True)]
-    page.line(f"  keys    {', '.join(told)}; {format_count(counts.equal)} equal")
+    changes = [f"{number:,} {verb}" for number, verb in zip(numbers, verbs, strict=True)]
+    page.line(f"  keys    {', '.join(changes)}; {format_count(counts.equal)} equal")
     if result.commit_ts:
         page.line(f"  since   {result.commit_ts} ({format_ts(result.commit_ts)})")

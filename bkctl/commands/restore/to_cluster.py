@@ -1,4 +1,4 @@
-"""`bkctl restore --pd`: options of a restore into a living cluster, and what is said of it."""
+"""`bkctl restore --pd`: declares the options of a restore into a cluster, and reports it."""
 
 from __future__ import annotations
 
@@ -35,40 +35,51 @@ _MAX_SHOWN = 50
 
 
 def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: str | None) -> str | None:
-    """A parameter's value from the command line, and from nowhere else."""
+    """Return the value if it came from the command line, otherwise None."""
     source = ctx.get_parameter_source(param.name or "")
     return value if source is not None and source.name == "COMMANDLINE" else None
 
 
-# Variables and files name the PD that backups ask: nothing is to be put into that cluster by them.
+# Environment variables and configuration files name the PD of the cluster being backed up. They
+# must never select it as a restore target.
 Pd = Annotated[
     str | None,
     typer.Option(
         "--pd",
         metavar="HOST:PORT",
         callback=only_if_given,
-        help="Restore into this PD's living cluster; several with commas. Only the command line's "
-        "counts.",
+        help=(
+            "Restore into the running cluster with this PD address. Separate several "
+            "addresses with commas. This option is read only from the command line."
+        ),
     ),
 ]
 
 
 class IntoCluster(OptionGroup, frozen=True):
-    """Into a living cluster"""
+    """Restore into a running cluster"""
 
     pd: Pd = None
     as_new: AsNew = False
     into_nonempty: Annotated[
         bool,
         option(
-            "--into-nonempty", help="With --pd: let data stay that the cluster has of these keys."
+            "--into-nonempty",
+            help=(
+                "With --pd, restore even if the cluster already has data in the key range, "
+                "and keep that data."
+            ),
         ),
     ] = False
     resume: Annotated[
-        bool, option("--resume", help="With --pd: go on with a restore that was not finished.")
+        bool, option("--resume", help="With --pd, resume an interrupted restore.")
     ] = False
     verify: Annotated[
-        bool, option("--verify", help="With --pd: read all back, and compare it with the backup.")
+        bool,
+        option(
+            "--verify",
+            help="With --pd, read the restored data back and compare it with the backup.",
+        ),
     ] = False
     disable_ttl: Annotated[
         bool,
@@ -83,14 +94,14 @@ class IntoCluster(OptionGroup, frozen=True):
         option(
             "--region-size",
             metavar="SIZE",
-            help="With --pd: data for a new region; default: 96MiB.",
+            help="With --pd, the amount of data per new Region (default: 96MiB).",
         ),
     ] = None
 
     def request(
         self, what: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
     ) -> ClusterRequest:
-        """What is asked for, of the cluster of `pd`."""
+        """Build the request to restore `what` into the cluster at `pd`."""
         from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
 
         if self.disable_ttl and self.as_new:
@@ -118,7 +129,7 @@ class IntoCluster(OptionGroup, frozen=True):
 def tell_restore(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
-    """Tell those who watch over a restore, of whatever kind, what came of it."""
+    """Record the result of any kind of restore for hooks and metrics."""
     tasks.tell(
         document,
         name=plan.chain[-1].name,
@@ -134,7 +145,7 @@ def tell_restore(
 def into_cluster(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Restore, or only plan it, and say what came of it; the exit code."""
+    """Restore into a cluster (or plan it in a dry run), report the result, return the exit code."""
     from bkctl.commands.restore import pd_settings as restore_settings
     from bkctl.restore.cluster.run import plan_into_cluster, restore_into_cluster
     from bkctl.ui.progress.transfer import TransferLine
@@ -230,10 +241,14 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     plan = result.plan
     where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
     if result.findings:
-        state = "the backup is damaged; what is restored until then stays"
-        state = "nothing is restored, as the backup is damaged" if not result.cluster_id else state
+        state = "the backup is corrupt; the data restored so far stays in the cluster"
+        state = (
+            "nothing was restored, because the backup is corrupt"
+            if not result.cluster_id
+            else state
+        )
     elif dry_run:
-        state = "would be restored into, nothing is done"
+        state = "the backup would be restored into this cluster (dry run)"
     elif result.has_failed_settings:
         state = "the data is restored, but PD did not accept all settings"
     else:
@@ -244,21 +259,22 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
         page.line(f"  as of   {plan.end_ts} ({format_ts(plan.end_ts)})")
     parts = [f"{format_count(len(plan.files))}, {format_size(plan.size)}"]
     if result.taken_up:
-        parts.append(f"{format_count(result.taken_up)} of them by an earlier run")
+        parts.append(f"{format_count(result.taken_up)} of them restored by an earlier run")
     page.line(f"  files   {', '.join(parts)}")
     if result.cluster_id:
         split = "to be split" if dry_run else "split"
-        more = f", {split} at {format_count(result.borders, 'border')}" if result.borders else ""
+        more = f", {split} at {format_count(result.borders, 'key')}" if result.borders else ""
         page.line(f"  regions {result.regions:,}{more}")
     if result.pairs_read is not None:
-        equal = "not as in the backup" if result.differences else "as in the backup"
-        page.line(f"  read    {result.pairs_read:,} pairs, {equal}")
+        equal = "different from the backup" if result.differences else "matching the backup"
+        page.line(f"  read    {result.pairs_read:,} key-value pairs, {equal}")
     lines = [str(finding) for finding in result.findings]
     for each in result.differences:
         start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()
         lines.append(
-            f"keys [{start}, {end}): {each.found.pairs:,} pairs with {each.found.size:,} bytes, "
-            f"where the backup has {each.expected.pairs:,} with {each.expected.size:,}"
+            f"keys [{start}, {end}): the cluster has {each.found.pairs:,} key-value pairs with "
+            f"{each.found.size:,} bytes, but the backup has {each.expected.pairs:,} with "
+            f"{each.expected.size:,} bytes"
         )
     for line in lines[:_MAX_SHOWN]:
         page.line(f"  {line}")

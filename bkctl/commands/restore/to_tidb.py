@@ -1,4 +1,4 @@
-"""`bkctl restore --pd --tidb`: how tables come into a cluster in use, and the report."""
+"""`bkctl restore --pd --tidb`: restores tables into a TiDB cluster in use, and reports them."""
 
 from __future__ import annotations
 
@@ -34,20 +34,23 @@ _MAX_PASSWORD_BYTES = 4096
 _MAX_SHOWN = 50
 _DIFFERENT, _PARTIAL = 5, 8
 
-# As with --pd: no variable or file is to choose the cluster that is written to.
+# As with --pd, only the command line may select the cluster that is written to.
 TiDb = Annotated[
     str | None,
     typer.Option(
         "--tidb",
         metavar="HOST:PORT",
         callback=only_if_given,
-        help="With --pd: tables, under new ids, into a cluster in use, by this TiDB of it.",
+        help=(
+            "With --pd, restore tables as new tables through the TiDB server at this "
+            "address. The cluster can stay in use; the tables get new IDs."
+        ),
     ),
 ]
 
 
 class IntoTidb(OptionGroup, frozen=True):
-    """Into a TiDB in use"""
+    """Restore tables into a running TiDB"""
 
     tidb: TiDb = None
     rename: Annotated[
@@ -55,8 +58,10 @@ class IntoTidb(OptionGroup, frozen=True):
         option(
             "--rename",
             metavar="OLD=NEW",
-            help="With --tidb: another name for a table (shop.orders=shop.orders_old) or a "
-            "database.",
+            help=(
+                "With --tidb, restore a table or database under a new name. Example: "
+                "shop.orders=shop.orders_old."
+            ),
         ),
     ] = None
     tidb_user: Annotated[
@@ -64,38 +69,48 @@ class IntoTidb(OptionGroup, frozen=True):
         option(
             "--tidb-user",
             metavar="NAME",
-            help=f"The user in that TiDB; the password is in {PASSWORD}.",
+            help=(
+                "User name for the --tidb connection. The password is read from the "
+                f"environment variable {PASSWORD}."
+            ),
         ),
     ] = "root"
     tidb_password_file: Annotated[
         Path | None,
-        option("--tidb-password-file", metavar="FILE", help="A file with that TiDB's password."),
+        option(
+            "--tidb-password-file",
+            metavar="FILE",
+            help="File that contains the password of --tidb-user.",
+        ),
     ] = None
     tidb_ca: Annotated[
         Path | None,
         option(
             "--tidb-ca",
             metavar="FILE",
-            help="TLS to that TiDB: whose certificate to trust, in PEM.",
+            help="CA certificate (PEM) for a TLS connection to --tidb.",
         ),
     ] = None
 
     def password(self) -> str:
-        """What the file or the variable says; UsageError for a file that cannot be read."""
+        """Return the TiDB password from the file or else the environment variable.
+
+        Raise UsageError if the file cannot be read.
+        """
         file = self.tidb_password_file
         if file is None:
             return os.environ.get(PASSWORD, "")
         try:
             return decode_text(read_small(file, _MAX_PASSWORD_BYTES, waits=True)).rstrip("\r\n")
         except (OSError, ValueError) as e:
-            why = reason_of(e) if isinstance(e, OSError) else "is no text"
+            why = reason_of(e) if isinstance(e, OSError) else "the file is not valid text"
             raise UsageError(f"--tidb-password-file {file}: {why}") from None
 
 
 def into_tidb(
     request: ClusterRequest, address: str, tidb: IntoTidb, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Restore tables, or only plan it, and say what came of it; the exit code."""
+    """Restore tables (or plan it in a dry run), report the result, and return the exit code."""
     from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
 
     what = request.what
@@ -106,7 +121,9 @@ def into_tidb(
         ("--allow-gaps", what.allow_gaps),
     ):
         if is_given:
-            raise UsageError(f"--tidb restores whole tables: leave out {name}")
+            raise UsageError(
+                f"--tidb restores entire tables and does not support {name}; remove {name}"
+            )
     server = SqlServer.at(address, tidb.tidb_user, tidb.password(), tidb.tidb_ca)
     tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()))
     if dry_run:
@@ -118,7 +135,7 @@ def into_tidb(
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
     tell_restore(document, result.plan, result.findings)
     for each in result.left_out:
-        log.error("table_left_out", f"table {each.old_name}: is not restored: {each.left_out}")
+        log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")
     if as_json:
         print_json(document)
     else:
@@ -164,15 +181,15 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     where = f"cluster {result.cluster_id}" if result.cluster_id else request.pd
     tables = format_count(len(restored), "table")
     if result.findings:
-        state = "nothing is restored, as the backup is damaged"
+        state = "nothing was restored, because the backup is corrupt"
     elif dry_run:
-        state = f"{tables} would be restored, nothing is done"
+        state = f"{tables} would be restored (dry run)"
     else:
         state = f"{tables} restored in {format_duration(result.seconds)}"
     if failed := sum(bool(each.problem) for each in result.tables):
         state += f"; {format_count(failed, 'table')} failed the checks"
     if result.left_out:
-        state += f"; {format_count(len(result.left_out), 'table')} left out"
+        state += f"; {format_count(len(result.left_out), 'table')} skipped"
     page.line(f"{page.bold(where)}: {state}")
     page.line(f"  from    {' → '.join(backup.name for backup in result.plan.chain)}")
     if end_ts := result.plan.end_ts:
@@ -201,8 +218,8 @@ def _print_table(page: Page, each: RestoredTable) -> None:
         parts.append(format_size(each.size))
     page.line(f"  table   {', '.join(parts)}")
     if each.left_out:
-        page.line(f"          left out: {each.left_out}")
+        page.line(f"          skipped: {each.left_out}")
     if each.problem:
-        page.line(f"          {each.problem}; it stands as {each.temporary}")
+        page.line(f"          {each.problem}; the table keeps its temporary name {each.temporary}")
     for note in each.notes:
         page.line(f"          {note}")

@@ -1,1 +1,1 @@
-"""What runs around every command: reporting, hooks, signals and exit codes."""
+"""Provide the reporting, hooks, signal handling and exit codes that commands share."""

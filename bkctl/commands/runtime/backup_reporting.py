@@ -1,7 +1,7 @@
-"""Who is told how a run ended: the metrics file and the hooks, whatever the end was.
+"""Report the end of a run to the metrics file and the hooks.
 
-They are told of every end that comes after the options were read: done, failed ranges, an input
-that cannot be read, a repository that is locked, a signal, even a fault of the program.
+Every outcome after option parsing is reported: success, failed key ranges, unreadable input, a
+locked repository, a signal, and even a bug in bkctl.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from bkctl.ui.metrics.task_metrics import TaskMetrics
 
 FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
-"""The report of a run that ended by this error before it had one."""
+"""A function that builds a report for a run that failed before it produced one."""
 
 
 class Watchers(Struct, frozen=True):
-    """Who is to be told; `command` is the metrics' prefix, `is_raw` names their scan phase.
+    """The hook and metrics settings of a run.
 
-    A command that `makes_backup` tells a Report, any other an Outcome.
+    `command` is the prefix of metric names, and `is_raw` selects the name of the scan phase. A
+    command with `makes_backup` produces a `Report`; any other produces a `CommandOutcome`.
     """
 
     command: str
@@ -45,7 +46,7 @@ class Watchers(Struct, frozen=True):
 
 
 class Watch:
-    """A run under watch: `report` is what came of it, `failed` makes one while there is none."""
+    """A monitored run. `report` is its result; `failed` builds one if the run produced none."""
 
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
         self._watchers = watchers
@@ -54,13 +55,13 @@ class Watch:
         self.failed = failed
 
     def listener(self, display: Listener) -> Listener:
-        """What the run is to tell its events: the display, and those who count."""
+        """Return a listener that sends events to `display` and, if enabled, to the metrics."""
         if self._metrics is None:
             return display
         return Listeners(display, self._metrics)
 
     def begin(self) -> None:
-        """Raise UsageError where the metrics could not be written at the end."""
+        """Start collecting metrics, if requested. Raise UsageError if the file is not writable."""
         path = self._watchers.hooks.metrics_file
         if path is None:
             return
@@ -77,15 +78,15 @@ class Watch:
             self._metrics = TaskMetrics(self._watchers.command)
 
     def end(self, error: BaseException | None) -> None:
-        """Tell everyone; what they do about it is no matter of the run's."""
-        told, code = self._watchers.hooks, exit_code_of(error)
-        hook = ("--on-failure", told.on_failure) if code else ("--on-success", told.on_success)
+        """Write the metrics file and run the hook. Their failures do not change the exit code."""
+        hooks, code = self._watchers.hooks, exit_code_of(error)
+        hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self._metrics is None and not hook[1]:
             return
         report = self.report or self.failed(as_own(error))
         try:
-            if self._metrics is not None and told.metrics_file is not None:
-                self._write_metrics(self._metrics, told.metrics_file, report, code)
+            if self._metrics is not None and hooks.metrics_file is not None:
+                self._write_metrics(self._metrics, hooks.metrics_file, report, code)
         finally:
             if hook[1]:
                 from bkctl.commands.runtime.run_hooks import run_hook
@@ -103,7 +104,7 @@ class Watch:
             before = read_samples(path)
             others = series_of_others(path, metrics.prefix)
         except BkctlError as e:
-            log.warning("metrics_file", f"--metrics-file {e}; its counters begin anew")
+            log.warning("metrics_file", f"--metrics-file {e}; its counters restart from zero")
             before = {}
         metrics.finish(report, code, time.time())
         try:
@@ -115,9 +116,9 @@ class Watch:
 
 @contextlib.contextmanager
 def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
-    """Watch over the block and tell its end; the block's error passes.
+    """Run the block, then write metrics and run hooks. The block's exception propagates.
 
-    Raises UsageError at once where the metrics file cannot be written.
+    Raise UsageError before the block starts if the metrics file is not writable.
     """
     watch = Watch(watchers, failed)
     error: BaseException | None = None
@@ -132,7 +133,7 @@ def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
 
 
 def as_own(error: BaseException | None) -> BkctlError:
-    """What ended a run, as an error that has a kind and is fit to be told."""
+    """Convert any exception that ended a run into a `BkctlError` for the report."""
     if isinstance(error, BkctlError):
         return error
     if isinstance(error, KeyboardInterrupt):

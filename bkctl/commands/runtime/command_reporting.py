@@ -1,7 +1,7 @@
-"""Watches over commands that take no backup, as `watch` does over those that do.
+"""Provide hooks and metrics for commands other than backup and seal.
 
-They have the options here without naming them, and tell what came of them by `tell`. Whoever is
-named there hears of every end that comes after the options were read; of a dry run nobody does.
+The hook options are added to these commands automatically, and each command records its result with
+`tell`. Every outcome after option parsing is reported, except in a dry run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _META = "bkctl.watchers"
 
 
 class _CurrentRun:
-    """What the command that is running has told."""
+    """The outcome that the running command has recorded so far."""
 
     outcome = CommandOutcome("", "")
 
@@ -38,22 +38,25 @@ def tell(
     size: int = 0,
     errors: Iterable[Failure] = (),
 ) -> None:
-    """Say what came of the command that is running; see Outcome. The last word counts."""
-    told = tuple(errors)[:FAILURES_TOLD]
-    _CurrentRun.outcome = CommandOutcome("", "", name, told, files, size, 0.0, result)
+    """Record the running command's result for hooks and metrics, replacing any earlier one.
+
+    See `CommandOutcome` for the meaning of the arguments.
+    """
+    failures = tuple(errors)[:FAILURES_TOLD]
+    _CurrentRun.outcome = CommandOutcome("", "", name, failures, files, size, 0.0, result)
 
 
 @contextlib.contextmanager
 def watched_over(ctx: typer.Context) -> Iterator[None]:
-    """Run a command within the block, and tell its watchers how it ended; its error passes."""
+    """Run a command in the block, then write metrics and run hooks. Its exception propagates."""
     command = ctx.info_name or ""
     if ctx.params.get("dry_run"):
         yield
         return
-    begun, _CurrentRun.outcome = time.time(), CommandOutcome("", "")
+    started_at, _CurrentRun.outcome = time.time(), CommandOutcome("", "")
 
     def outcome(error: BaseException | None) -> CommandOutcome:
-        return _outcome(command, error, round(time.time() - begun, 3))
+        return _outcome(command, error, round(time.time() - started_at, 3))
 
     watchers = Watchers(command, Hooks(**ctx.meta.get(_META, {})), makes_backup=False)
     with watched(watchers, outcome) as watch:
@@ -69,19 +72,26 @@ def watched_over(ctx: typer.Context) -> Iterator[None]:
 
 
 def _outcome(command: str, error: BaseException | None, seconds: float) -> CommandOutcome:
-    code, told = exit_code_of(error), _CurrentRun.outcome
-    errors = told.errors
+    code, recorded = exit_code_of(error), _CurrentRun.outcome
+    errors = recorded.errors
     if error is not None and not isinstance(error, typer.Exit):
         own = as_own(error)
         errors = (Failure(own.kind, str(own)), *errors)
     status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
     return CommandOutcome(
-        command, status, told.name, errors, told.files, told.size, seconds, told.result
+        command,
+        status,
+        recorded.name,
+        errors,
+        recorded.files,
+        recorded.size,
+        seconds,
+        recorded.result,
     )
 
 
 def _log(outcome: object) -> None:
-    """Sum it up for machines, unless the command has come to nothing: its error says all then."""
+    """Log the "finished" event, unless the command failed before it had a result."""
     assert isinstance(outcome, CommandOutcome)
     if outcome.result is None:
         return
@@ -105,13 +115,13 @@ def _keep(ctx: Any, param: Any, value: Any) -> Any:
 
 
 def watch_options(hooks: Hooks) -> None:
-    """What they are; see `with_watch_options`."""
+    """Declare the hook options in a signature that `with_watch_options` passes to Typer."""
 
 
-def with_watch_options(command: Any, alone: typer.Typer) -> Any:
-    """The command with these options behind its own; `alone` is an empty program."""
-    alone.command()(flattened(watch_options))
-    for parameter in typer.main.get_command(alone).params:
+def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:
+    """Append the hook options to `command` and return it. `empty_app` is an empty Typer app."""
+    empty_app.command()(flattened(watch_options))
+    for parameter in typer.main.get_command(empty_app).params:
         parameter.expose_value = False
         parameter.callback = _keep
         command.params.append(parameter)

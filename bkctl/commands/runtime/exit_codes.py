@@ -1,4 +1,4 @@
-"""How commands end: the exit code that belongs to each way."""
+"""Map exceptions and signals to exit codes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from bkctl.errors import BkctlError, CancelledError
 
 
 class Terminated(KeyboardInterrupt):
-    """SIGTERM, made to unwind the stack as SIGINT does, so that temporary files are removed."""
+    """Raised on SIGTERM to unwind the stack like SIGINT, so that temporary files are removed."""
 
 
 class HungUp(KeyboardInterrupt):
-    """SIGHUP came: the terminal is gone."""
+    """Raised on SIGHUP, when the terminal is closed."""
 
 
 UNWINDING: dict[int, type[BaseException]] = {
@@ -25,7 +25,7 @@ UNWINDING: dict[int, type[BaseException]] = {
 
 
 def exit_code_of(error: BaseException | None) -> int:
-    """The exit code of a command that raised this; None is for one that ran to its end."""
+    """Return the exit code for a command that raised `error`, or 0 if `error` is None."""
     if error is None:
         return 0
     if isinstance(error, CancelledError):

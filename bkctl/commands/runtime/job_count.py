@@ -1,4 +1,4 @@
-"""How many workers a run gets: what `--jobs` asks for, within what makes sense, said if lowered."""
+"""Determine the number of workers from `--jobs`, and notify the user if it is lowered."""
 
 from __future__ import annotations
 
@@ -8,38 +8,38 @@ from bkctl.process.shortage import cores
 
 MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4
-"""More than so many only take each other's memory and time."""
+"""More workers per core than this only compete for memory and CPU time."""
 
 
 def default_jobs() -> int:
-    """Half of the cores this process may use, at least 1 and at most 8."""
+    """Return half the number of usable cores, but at least 1 and at most 8."""
     return max(1, min(MAX_DEFAULT_JOBS, cores() // 2))
 
 
 def bounded_jobs(asked: int | None, default: int | None = None) -> int:
-    """As many as are asked for, four for each core at most; says so where that is less."""
+    """Return `asked` capped at four workers per core, with a notice if capped, or the default."""
     if asked is None:
         return default or default_jobs()
     if asked > (most := _bounded(asked)):
-        notify(f"--jobs {asked} is lowered to {most}, {JOBS_PER_CORE} for each core")
+        notify(f"--jobs {asked} is lowered to {most}, the limit of {JOBS_PER_CORE} per core")
     return most
 
 
 def telling_jobs(listener: Listener, asked: int | None) -> Listener:
-    """A listener that says, too, where a plan has fewer parts than `--jobs` asks for workers."""
-    return listener if asked is None else Listeners(listener, _FewParts(_bounded(asked)))
+    """Wrap `listener` to log a notice if the plan has fewer tasks than `--jobs` has workers."""
+    return listener if asked is None else Listeners(listener, _FewTasksNotice(_bounded(asked)))
 
 
 def _bounded(asked: int) -> int:
     return min(asked, JOBS_PER_CORE * cores())
 
 
-class _FewParts(Listener):
+class _FewTasksNotice(Listener):
     def __init__(self, asked: int) -> None:
-        self._asked, self._has_told = asked, False
+        self._asked, self._has_notified = asked, False
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        if 0 < total_ranges < self._asked and not self._has_told:
-            self._has_told = True
-            parts = "1 part" if total_ranges == 1 else f"{total_ranges} parts"
-            notify(f"--jobs {self._asked} is lowered to {total_ranges}: there is work of {parts}")
+        if 0 < total_ranges < self._asked and not self._has_notified:
+            self._has_notified = True
+            tasks = "1 task" if total_ranges == 1 else f"{total_ranges} tasks"
+            notify(f"--jobs {self._asked} is lowered to {total_ranges}: the plan has only {tasks}")

@@ -1,8 +1,8 @@
-"""Commands that users have run when a backup has ended, by `/bin/sh -c`.
+"""Run the user's --on-success and --on-failure hooks with `/bin/sh -c`.
 
-A hook gets the report as JSON on standard input, and in its environment BKCTL_STATUS (the report's
-status), BKCTL_EXIT_CODE and BKCTL_BACKUP_NAME. What it prints goes to stderr. It is a process group
-of its own, which is ended when it takes too long. Nothing that a hook does changes how bkctl ends.
+A hook receives the report as JSON on stdin, and the environment variables BKCTL_STATUS (the
+report's status), BKCTL_EXIT_CODE and BKCTL_BACKUP_NAME. Its output goes to stderr. It runs in its
+own process group, which is killed on timeout. A hook never changes bkctl's exit code.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 HOOK_SECONDS = 60.0
 _ENDING_SECONDS = 5.0
-# A bkctl that a hook starts is not to run hooks in turn; see also `commands.config`.
+# A bkctl started by a hook must not run hooks itself; see also `framework.config_file`.
 _NOT_PASSED_ON = ("BKCTL_ON_SUCCESS", "BKCTL_ON_FAILURE")
 
 
@@ -39,7 +39,7 @@ def run_hook(
     exit_code: int,
     seconds: float = HOOK_SECONDS,
 ) -> None:
-    """Run a hook to its end, at most so long; what goes wrong is a warning that names `option`."""
+    """Run a hook for at most `seconds`, and log any failure as a warning that names `option`."""
     sys.stderr.flush()
     try:
         process = subprocess.Popen(
@@ -58,20 +58,22 @@ def run_hook(
         json.dumps(redaction.document(exact(report.to_json_dict())), indent=2).encode() + b"\n"
     )
     try:
-        # The run is over, and deaf to signals; the hook need not be waited for.
+        # The finished run ignores signals, but the user must be able to interrupt the hook.
         with interrupts.handled_by(_interrupt):
             process.communicate(document, seconds)
     except subprocess.TimeoutExpired:
         _end_group(process)
-        _warn(option, f"not over after {seconds:g} seconds, and ended")
+        _warn(option, f"timed out after {seconds:g} seconds and was terminated")
         return
     except KeyboardInterrupt:
         _end_group(process)
-        _warn(option, "ended, as bkctl was told to stop")
+        _warn(option, "was terminated because bkctl was interrupted")
         return
     if process.returncode:
         code = process.returncode
-        _warn(option, f"killed by signal {-code}" if code < 0 else f"failed with exit code {code}")
+        _warn(
+            option, f"was killed by signal {-code}" if code < 0 else f"failed with exit code {code}"
+        )
 
 
 def _interrupt(signum: int, frame: FrameType | None) -> None:
@@ -83,7 +85,7 @@ def _environment(report: Report | CommandOutcome, exit_code: int) -> dict[str, s
     return outside | {
         "BKCTL_STATUS": report.status,
         "BKCTL_EXIT_CODE": str(exit_code),
-        # Not BKCTL_NAME, which would be --name to a bkctl that the hook starts.
+        # Not BKCTL_NAME, which would set --name for a bkctl that the hook starts.
         "BKCTL_BACKUP_NAME": report.name,
     }
 
@@ -95,13 +97,13 @@ def _stderr() -> int:
 
 
 def _end_group(process: subprocess.Popen[bytes]) -> None:
-    """End the hook and all it started: asked first, then not."""
+    """Terminate the hook's process group with SIGTERM, followed by SIGKILL."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signum)
         with contextlib.suppress(subprocess.TimeoutExpired, KeyboardInterrupt):
             process.wait(_ENDING_SECONDS)
-            # Its children may outlive it: once it is gone, they get no more time.
+            # The hook's children may outlive it; they get no extra time once it has exited.
     if process.stdin is not None:
         with contextlib.suppress(OSError):
             process.stdin.close()

@@ -1,4 +1,4 @@
-"""Signals to commands that stop in good order: the first asks, the second breaks."""
+"""Handle signals for a graceful stop: the first signal requests it, and the second aborts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from bkctl.ui.terminal import log
 
 
 class Stop:
-    """Whether a signal has asked the command to stop, and which."""
+    """A flag that records which signal, if any, requested the command to stop."""
 
     def __init__(self) -> None:
         self.signum = 0
 
     def is_asked(self) -> bool:
-        """Whether it has."""
+        """Return whether a signal has requested a stop."""
         return self.signum != 0
 
     def _handle(self, signum: int, frame: FrameType | None) -> None:
@@ -27,15 +27,15 @@ class Stop:
         if self.signum:
             raise CancelledError(signum)
         self.signum = signum
-        log.info("stopping", "stopping; once more to break off", signal=signum)
+        log.info("stopping", "stopping; interrupt again to abort immediately", signal=signum)
 
 
 @contextlib.contextmanager
 def stop_on_signal() -> Iterator[Stop]:
-    """Within the block, the first signal is only noted; the second raises CancelledError.
+    """Yield a `Stop` that records the first signal; a second signal raises CancelledError.
 
-    What gives up within the block may raise CancelledError(0) and leave the number to this. A block
-    that comes to its end has brought the outcome about: later signals change nothing.
+    Code in the block may raise CancelledError(0), which is re-raised with the real signal number.
+    Once the block completes, the outcome is final and later signals are ignored.
     """
     interrupts.unsettle()
     stop = Stop()

@@ -1,4 +1,4 @@
-"""Has keys of TiDB's tables shown by their names, as a backup knows them."""
+"""Load table names from a backup, so that messages can show TiDB keys by table name."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def know_tables(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:
-    """Show keys by the names that tables have in a finished backup, from here on.
+    """Use a finished backup's table names for all keys that are displayed from now on.
 
-    Where they cannot be read, keys are shown by numbers: what is to be said of them is no less.
+    If the names cannot be read, keys are shown with table IDs instead.
     """
     from bkctl.repository.catalog.listing import open_backup
     from bkctl.repository.read.chain_reader import open_chain
@@ -30,7 +30,7 @@ def know_tables(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> N
         meta = backup_dir.read_meta()
         naming.use(named_tables(backup_dir, meta))
         if not meta.raw_ranges:
-            # Here are those, too, that are not in the backup as a whole, or in one it builds on.
+            # The chain also knows tables that are only partly backed up, or only in a base backup.
             names = TableNames.of(open_chain(storage, name, cipher=cipher).tables())
             if names.tables:
                 naming.use(names)
