@@ -249,17 +249,20 @@ def test_a_damaged_store_is_an_error(
 @pytest.mark.parametrize(
     ("args", "says"),
     [
-        (["--store", "shorts"], "--store shorts: choose of short, long"),
-        (["--store", ""], "--store names nothing"),
-        (["--codec", "gzip"], "--codec gzip: choose of zstd"),
-        (["--jobs", "1,x"], "--jobs 1,x: give numbers"),
-        (["--jobs", "0"], "--jobs 0: give numbers"),
+        (["--store", "shorts"], "--store shorts: unknown value; choose from short, long"),
+        (["--store", ""], "--store is empty"),
+        (["--codec", "gzip"], "--codec gzip: unknown value; choose from zstd"),
+        (["--jobs", "1,x"], "--jobs 1,x: specify numbers"),
+        (["--jobs", "0"], "--jobs 0: specify numbers"),
         (["--store", "own"], "--db is missing"),
         (["--db", "/nonexistent", "--region-map", "none"], "/nonexistent: no such directory"),
         (["--output", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
         (["--page", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
         (["--from", "/nonexistent/x"], "/nonexistent/x: cannot be read"),
-        (["--cf", "default", "--db", "/x", "--region-map", "none"], "--cf default is for raw"),
+        (
+            ["--cf", "default", "--db", "/x", "--region-map", "none"],
+            "--cf default applies only to RawKV",
+        ),
     ],
 )
 def test_bad_input_is_one_line(run: Callable[..., Outcome], args: list[str], says: str) -> None:

@@ -285,11 +285,11 @@ def test_a_log_file_that_cannot_be_written_starts_nothing(tmp_path: Path) -> Non
         (["--json", "list"], "--json is an option of list; write bkctl list --json"),
         (
             ["backup", "--jobs", "many"],
-            "Invalid value for '--jobs': 'many' is no whole number, 1 or more",
+            "Invalid value for '--jobs': 'many' is not a valid integer (1 or more)",
         ),
         (
             ["list", "--log-format", "xml"],
-            "Invalid value for '--log-format': 'xml' is none of text, json",
+            "Invalid value for '--log-format': 'xml' is not one of text, json",
         ),
     ],
 )

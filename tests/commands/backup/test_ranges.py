@@ -105,7 +105,7 @@ def test_a_raw_plan_takes_keys_as_they_are(tmp_path: Path) -> None:
     assert outcome.document["ranges"][0]["start_key"] == "61"
     assert outcome.document["gaps"][0] == {"start_key": "", "end_key": "61"}
     shown = bkctl("ranges", "--region-map", path, "--raw", "--cf", "write").stdout
-    assert "window: raw keys of column family write" in shown
+    assert "window: RawKV data in column family write" in shown
 
 
 def test_the_whole_key_space_is_one_range() -> None:
@@ -118,11 +118,11 @@ def test_the_whole_key_space_is_one_range() -> None:
     ("arguments", "what"),
     [
         ([], "--region-map is missing"),
-        (["--region-map", "store"], "give --db"),
+        (["--region-map", "store"], "specify --db"),
         (["--region-map", "nowhere.json"], "nowhere.json"),
         (["--region-map", "none", "--json", "--csv"], "--json and --csv"),
         (["--region-map", "none", "--cf", "write"], "--cf write"),
-        (["--region-map", "none", "--start-ts", "9", "--end-ts", "5"], "lies after --end-ts 5"),
+        (["--region-map", "none", "--start-ts", "9", "--end-ts", "5"], "is later than --end-ts 5"),
         (["--region-map", "none", "--start-key", "62", "--end-key", "61"], "--end-key 61"),
         (["--region-map", "none", "--start-key", "6"], "--start-key: '6'"),
         (["--region-map", "none", "--end-ts", "later"], "'--end-ts': 'later' is no timestamp"),

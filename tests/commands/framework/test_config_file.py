@@ -78,7 +78,7 @@ def test_values_may_be_numbers_flags_and_times() -> None:
         "region-map = '10.json'\nstart-ts = 440000000000000000\n"
         "end-ts = 2026-11-23T10:15:00Z\n[ranges]\nraw = true\n"
     )
-    assert "raw keys of column family default" in bkctl("ranges").stdout
+    assert "RawKV data in column family default" in bkctl("ranges").stdout
     outcome = bkctl("ranges", "--no-raw")
     assert "after 440000000000000000 (" in outcome.stdout
     assert "up to 470660913561600000 (2026-11-23T10:15:00.000Z)" in outcome.stdout
@@ -86,8 +86,8 @@ def test_values_may_be_numbers_flags_and_times() -> None:
 
 def test_flags_can_be_set_by_variables() -> None:
     env = {"BKCTL_REGION_MAP": "10.json", "BKCTL_RAW": "1"}
-    assert "raw keys" in bkctl("ranges", env=env).stdout
-    assert "raw keys" not in bkctl("ranges", env=env | {"BKCTL_RAW": "0"}).stdout
+    assert "RawKV data" in bkctl("ranges", env=env).stdout
+    assert "RawKV data" not in bkctl("ranges", env=env | {"BKCTL_RAW": "0"}).stdout
 
 
 def test_an_option_that_a_command_lacks_is_none_of_its_business() -> None:
@@ -98,16 +98,16 @@ def test_an_option_that_a_command_lacks_is_none_of_its_business() -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("regoin-map = '10.json'\n", "regoin-map is no option; did you mean region-map?"),
-        ("[ranges]\nchek = true\n", "ranges.chek is no option"),
-        ("[regions]\nstart-ts = 5\n", "regions.start-ts is no option"),
-        ("[rangs]\nraw = true\n", "[rangs] is no command; did you mean ranges?"),
-        ("config = 'other.toml'\n", "config is no option"),
-        ("help = true\n", "help is no option"),
-        ("raw = 1\n", "raw is on or off; give true or false"),
-        ("region-map = true\n", "region-map takes a text or a number"),
-        ("region-map = ['10.json']\n", "region-map takes a text or a number"),
-        ("region-map = \n", "no TOML: "),
+        ("regoin-map = '10.json'\n", "regoin-map is not an option; did you mean region-map?"),
+        ("[ranges]\nchek = true\n", "ranges.chek is not an option"),
+        ("[regions]\nstart-ts = 5\n", "regions.start-ts is not an option"),
+        ("[rangs]\nraw = true\n", "section [rangs] is not a command; did you mean ranges?"),
+        ("config = 'other.toml'\n", "config is not an option"),
+        ("help = true\n", "help is not an option"),
+        ("raw = 1\n", "raw must be true or false"),
+        ("region-map = true\n", "region-map must be a string or a number"),
+        ("region-map = ['10.json']\n", "region-map must be a string or a number"),
+        ("region-map = \n", "not valid TOML: "),
     ],
 )
 def test_a_mistake_in_the_file_names_file_and_key(text: str, what: str) -> None:
@@ -117,10 +117,13 @@ def test_a_mistake_in_the_file_names_file_and_key(text: str, what: str) -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("db = " + "[" * 30_000 + "]" * 30_000, "nested far too deeply"),
-        ("db = " + "{a=" * 15_000 + "1" + "}" * 15_000, "nested far too deeply"),
-        (".".join("a" * 30_000) + " = 1", "line 1 has a name of more than 64 parts"),
-        ("db = 1\n[" + ".".join("a" * 30_000) + "]", "line 2 has a name of more than 64 parts"),
+        ("db = " + "[" * 30_000 + "]" * 30_000, "nested too deeply"),
+        ("db = " + "{a=" * 15_000 + "1" + "}" * 15_000, "nested too deeply"),
+        (".".join("a" * 30_000) + " = 1", "line 1 has a dotted key with more than 64 parts"),
+        (
+            "db = 1\n[" + ".".join("a" * 30_000) + "]",
+            "line 2 has a dotted key with more than 64 parts",
+        ),
         ('db = {"a"' + '."a"' * 100 + " = 1}", "more than 64 parts"),
         ("batch-size = " + "9" * 10_000, "a number that is too large"),
         ("batch-size = 0x" + "f" * 10_000, "batch-size is a number that is too large"),
@@ -145,7 +148,10 @@ def test_mistakes_in_other_commands_tables_are_found_too() -> None:
 def test_bytes_that_are_no_utf8_are_refused() -> None:
     Path("bkctl.toml").write_bytes(b"db = '\xff'\n")
     outcome = bkctl("ranges")
-    assert (outcome.code, outcome.stderr) == (2, "bkctl: bkctl.toml: not UTF-8, as TOML must be\n")
+    assert (outcome.code, outcome.stderr) == (
+        2,
+        "bkctl: bkctl.toml: the configuration file is not UTF-8, which TOML requires\n",
+    )
 
 
 def test_a_file_that_is_not_there_is_refused() -> None:

@@ -22,7 +22,7 @@ def test_several_paths_have_blanks_between_them(tmp_path):
 
 def test_a_variable_that_is_nearly_an_option_is_told(tmp_path):
     done = bkctl("tso", "now", env={"BKCTL_JSN": "1", "BKCTL_OTHER": "1"})
-    assert "BKCTL_JSN is no option; did you mean BKCTL_JSON?" in done.stderr
+    assert "BKCTL_JSN is not an option and is ignored; did you mean BKCTL_JSON?" in done.stderr
     assert "OTHER" not in done.stderr
 
 

@@ -37,7 +37,7 @@ def test_an_encoded_key_is_told_of(capsys):
     key = b"t" + bytes(7) + b"\x64_r"
     assert parse_key(encode(key).hex().upper(), KeyFormat.HEX) == key
     told = capsys.readouterr().err
-    assert f"is an encoded one; what counts is key {key.hex().upper()}, which it is of" in told
+    assert f"an encoded key, so the decoded key {key.hex().upper()} is used instead" in told
 
 
 def test_a_name_of_a_table_is_refused_where_none_is_known():
@@ -53,7 +53,7 @@ def test_hex_keys_are_read_in_either_case(raw_key: bytes) -> None:
 
 @pytest.mark.parametrize("text", ["7", "7g", "74 80", "0x7", "７４"])  # noqa: RUF001
 def test_what_is_no_hex_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="two digits a byte"):
+    with pytest.raises(UsageError, match="two digits per byte"):
         parse_key(text, KeyFormat.HEX)
 
 
@@ -77,7 +77,7 @@ def test_escaped_keys_are_read_as_tikv_ctl_prints_them(text: str, raw_key: bytes
 
 @pytest.mark.parametrize("text", ["\\", r"a\x0", r"\xzz", r"\400", r"\777", r"\08", r"\q", "\\ü"])
 def test_bad_escapes_are_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no escape"):
+    with pytest.raises(UsageError, match="is not a valid escape"):
         parse_key(text, KeyFormat.ESCAPED)
 
 
@@ -85,7 +85,7 @@ def test_bad_escapes_are_refused(text: str) -> None:
     "text", ["7461", "t", "t-1", "t100_", "t100_x5", "t100_r5_0", "t100r5", f"t1_r{1 << 63}"]
 )
 def test_what_is_no_key_of_a_table_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no key of a table; write t100"):
+    with pytest.raises(UsageError, match="is not a table key; write it like t100"):
         parse_key(text, KeyFormat.TABLE)
 
 
@@ -112,7 +112,7 @@ def test_missing_keys_are_no_bounds() -> None:
 
 def test_a_window_of_time_must_not_run_backwards() -> None:
     Window(start_ts=5, end_ts=5).check()
-    with pytest.raises(UsageError, match=r"--start-ts 6 .* lies after --end-ts 5"):
+    with pytest.raises(UsageError, match=r"--start-ts 6 .* is later than --end-ts 5"):
         Window(start_ts=6, end_ts=5).check()
 
 
@@ -121,7 +121,9 @@ def test_an_end_that_is_still_to_come_is_told_of(capsys: pytest.CaptureFixture[s
         Window(end_ts=parse_timestamp(text)).warn_of_future()
     assert capsys.readouterr().err == ""
     Window(end_ts=parse_timestamp("now") + (3_600_000 << 18)).warn_of_future()
-    assert "has not come yet: it is 2" in " ".join(capsys.readouterr().err.split())
+    assert "is in the future: this machine's clock shows 2" in " ".join(
+        capsys.readouterr().err.split()
+    )
 
 
 def test_a_store_that_was_written_to_after_now_tells_of_a_wrong_clock(
@@ -132,13 +134,13 @@ def test_a_store_that_was_written_to_after_now_tells_of_a_wrong_clock(
     log.touch()
     check_clock([tmp_path, tmp_path / "nothing"])
     os.utime(log, (0, time.time() + 3600))
-    with pytest.raises(UsageError, match=r"was written to at 2.* set the clock, or give --end-ts"):
+    with pytest.raises(UsageError, match=r"last written at 2.* Correct the clock, or .* --end-ts"):
         check_clock([tmp_path])
 
 
 def test_a_rate_is_no_number_of_mebibytes() -> None:
     assert rate("--rate-limit", "1KiB") == 1024
-    with pytest.raises(UsageError, match="--rate-limit: 50 bytes a second are too few"):
+    with pytest.raises(UsageError, match="--rate-limit: 50 bytes per second is too low"):
         rate("--rate-limit", "50")
 
 
@@ -186,5 +188,5 @@ def test_a_region_map_that_is_not_there_is_named(tmp_path: Path) -> None:
 
 
 def test_region_map_store_needs_a_store() -> None:
-    with pytest.raises(UsageError, match=r"--region-map store .* give --db"):
+    with pytest.raises(UsageError, match=r"--region-map store .* specify --db"):
         load_region_map("store", None)

@@ -28,10 +28,10 @@ def test_a_name_is_as_good_as_an_id(sample_store: SampleStore) -> None:
 @pytest.mark.parametrize(
     ("keyspace", "says"),
     [
-        ("orders", "is a name, which only PD knows; give --pd URL, or the keyspace's id"),
-        ("16777216", "ids are from 0 to 16777215"),
-        ("-1", "ids are from 0 to 16777215"),
-        ("9" * 10_000, "ids are from 0 to 16777215"),
+        ("orders", "is a name, which only PD can resolve; specify --pd URL, or the keyspace ID"),
+        ("16777216", "ID must be from 0 to 16777215"),
+        ("-1", "ID must be from 0 to 16777215"),
+        ("9" * 10_000, "ID must be from 0 to 16777215"),
     ],
 )
 def test_a_keyspace_that_cannot_be_told_is_refused(

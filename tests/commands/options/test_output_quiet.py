@@ -43,4 +43,4 @@ def test_damage_is_told(asked, tmp_path):
     next((tmp_path / "repo" / "a").rglob("*.sst")).write_bytes(b"")
     told = bkctl("verify", "--storage", tmp_path / "repo", "-q")
     assert told.code == 5
-    assert "wrong" in told.stdout
+    assert " found (level " in told.stdout

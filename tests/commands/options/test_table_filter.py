@@ -216,10 +216,16 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
             "key: ? is",
         ),
         (("ranges", "--start-key", "shop.parts_r3", "--redact"), "take one of them, ?"),
-        (("ranges", "--start-key", "shop.Sales", "--raw"), "raw pairs are in no tables"),
-        (("ranges", "--start-key", "shop.Sales", "--keyspace", "1"), "not known in keyspaces"),
+        (("ranges", "--start-key", "shop.Sales", "--raw"), "RawKV data has no tables"),
+        (
+            ("ranges", "--start-key", "shop.Sales", "--keyspace", "1"),
+            "cannot be resolved in a keyspace",
+        ),
         (("backup", "--start-key", "shop.none"), "--start-key: 'shop.none' is no key of a table"),
-        (("backup", "--start-key", "shop.Sales", "--part", "--name", "b"), "--part knows no names"),
+        (
+            ("backup", "--start-key", "shop.Sales", "--part", "--name", "b"),
+            "--part does not support table names",
+        ),
     ],
 )
 def test_names_that_mean_no_keys_are_told(

@@ -118,11 +118,11 @@ def test_damage_has_its_exit_code(own_chain: Path, rows: dict[str, Rows]) -> Non
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("xyz",), "no hexadecimal key"),
+        (("xyz",), "not a hexadecimal key"),
         (("",), "KEY is empty"),
         (("00", "ful"), "did you mean full?"),
         (("00", "../x"), "there is no backup"),
-        (("00", "--json", "--value-only"), "exclude each other"),
+        (("00", "--json", "--value-only"), "cannot be used together"),
         (("00", "--at", "1"), "no backup ends at 1 "),
     ],
 )

@@ -56,7 +56,7 @@ def test_a_range_is_a_line_a_key(repository: Path, rows: list[tuple[bytes, bytes
     cut = bkctl("scan", "incr", "--storage", repository, *window, "--limit", 2)
     assert cut.stdout.splitlines() == outcome.stdout.splitlines()[:2]
     start, end = (rows[place][0].hex().upper() for place in (5, 9))
-    assert f"(--start-key {start} --end-key {end})" in cut.stderr
+    assert f"(continue with --start-key {start} --end-key {end})" in cut.stderr
 
 
 def test_keys_that_nobody_knows_of_are_told(
@@ -69,7 +69,7 @@ def test_keys_that_nobody_knows_of_are_told(
     assert outcome.code == 3
     assert len(outcome.document["pairs"]) == 5
     assert outcome.document["not_covered"] == [{"start_key": edge.hex().upper(), "end_key": ""}]
-    assert "no backup of the chain covered keys" in outcome.stderr
+    assert "no backup in the chain covers keys" in outcome.stderr
     assert bkctl("scan", *bounds, "--limit", 3).code == 0
     assert bkctl("scan", "--storage", tmp_path / "part").code == 0
 

@@ -83,7 +83,7 @@ def test_a_dry_run_says_what_would_be_made(week: Path) -> None:
     assert planned.document["end_ts"] == WEEK[3]
     assert (planned.document["ranges"], planned.document["files"]) == (8, 24)
     told = bkctl("merge", "--storage", week, "--dry-run")
-    assert f"{FULL}: would be made, nothing is done" in told.stdout
+    assert f"{FULL}: would be created (dry run)" in told.stdout
     assert len(list(week.iterdir())) == 7
 
 
@@ -106,7 +106,7 @@ def test_a_damaged_chain_ends_with_5_and_names_the_file(week: Path) -> None:
     assert planned.document["damages"][0]["file"] == f"b3/{path.name}"
     told = bkctl("merge", "--storage", week)
     assert told.code == 5
-    assert f"{FULL}: not made, as the chain is damaged" in told.stdout
+    assert f"{FULL}: not created, because the backup chain is corrupt" in told.stdout
     assert not (week / FULL / "backupmeta").exists()
 
 

@@ -104,9 +104,9 @@ def test_unreadable_marks_are_told_and_keep_the_backup(repository: Path) -> None
     [
         (("pin", "full1", "nothing"), "there is no backup 'nothing'"),
         (("pin", "left"), "left is unfinished"),
-        (("tag", "full1"), "give --add, --remove or --set"),
+        (("tag", "full1"), "specify --add, --remove or --set"),
         (("tag", "full1", "--add", "a b"), "tag 'a b' cannot be one"),
-        (("tag", "full1", "--add", "a", "--set", "b"), "--set excludes"),
+        (("tag", "full1", "--add", "a", "--set", "b"), "--set cannot be used with"),
     ],
 )
 def test_what_is_refused_changes_nothing(

@@ -95,7 +95,7 @@ def test_what_is_told_is_done(repository: Path) -> None:
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        ((), "nothing says what to keep; give --keep-last"),
+        ((), "without a retention rule; specify --keep-last"),
         (("--keep-last", 0), "--keep-last"),
         (("--keep-within", "30"), "--keep-within: '30' is no span of time; write 30d"),
         (("--keep-last", 1, "--leftovers-after", "x"), "--leftovers-after: 'x' is no span"),

@@ -58,7 +58,7 @@ def damage(repository: Path, name: str = "end") -> str:
 def test_the_newest_backup_is_verified_by_hash(repository: Path) -> None:
     done = verify("--storage", repository)
     assert done.code == 0
-    assert done.stdout.startswith("end: whole (level sha256, ")
+    assert done.stdout.startswith("end: valid (level sha256, ")
 
 
 @pytest.mark.parametrize("level", ["size", "sha256", "deep"])
@@ -92,7 +92,7 @@ def test_of_seven_parts_one_finds_the_damage_and_all_say_that_they_are_parts(
         codes.append(done.code)
     assert (sorted(codes), files) == ([0] * 6 + [5], done.document["files"])
     shown = verify("mid", "--storage", repository, "--subset", "100%").stdout
-    assert shown.startswith("mid: whole as far as it was read (level sha256, ")
+    assert shown.startswith("mid: valid in the subset that was read (level sha256, ")
     assert " of them read (--subset 100% from 0% on), " in shown
 
 
@@ -155,7 +155,7 @@ def test_of_several_names_one_that_is_no_backup_fails_the_run(repository: Path) 
     ("args", "says"),
     [
         (["none"], "backup none does not exist"),
-        (["end", "--all"], "--all and names exclude each other"),
+        (["end", "--all"], "--all cannot be used with backup names"),
         (["../x"], "backup name '../x'"),
         (["--level", "deepest"], "--level"),
     ],
@@ -170,7 +170,7 @@ def test_mistakes_are_exit_code_2(args: list[str], says: str, repository: Path) 
 def test_an_unfinished_backup_is_none(repository: Path) -> None:
     (repository / "end" / "backupmeta").unlink()
     assert verify("end", "--storage", repository).code == 2
-    assert verify("--storage", repository).stdout.startswith("mid: whole")
+    assert verify("--storage", repository).stdout.startswith("mid: valid")
 
 
 def test_an_empty_repository_has_no_backup_to_verify(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_against_its_store_the_regions_may_come_from_pd(
     with fake_pd(answering(sample_store.region_map.read_bytes())) as pd:
         done = verify(*options, "--pd", pd.address, "--json")
     assert (done.code, done.document["status"]) == (0, "ok"), done.stderr
-    assert "give --pd URL" in verify(*options).stderr
+    assert "specify --pd URL" in verify(*options).stderr
 
 
 def test_against_another_store_the_first_keys_are_named(repository: Path, tmp_path: Path) -> None:
@@ -250,19 +250,21 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
         "  2 keys differ from the store",
         f"    64656C65746564 (deleted): missing in the store: {collected}",
         f"    696D706F7274 (import): missing in the backup: {late}",
-        f"  of them 1: {collected}",
-        f"  of them 1: {late}",
+        f"  1 of them: {collected}",
+        f"  1 of them: {late}",
     ]
     chain.commit(b"kept", 210)
     chain.collect(220, b"kept")
     done = verify(*options)
     assert done.stdout.splitlines()[1::2] == [
         "  1 key differs from the store",
-        f"  of them 1: {late}",
-        "  1 key is gone from the store: deleted since, or before, with the delete record "
-        "collected before a backup saw it; nothing tells which",
+        f"  1 of them: {late}",
+        "  1 key is gone from the store: deleted either after the backup, or before it with the "
+        "delete record garbage-collected before any backup saw it",
     ]
-    assert "  1 key has changed since, and the store no longer has what they were\n" in done.stdout
+    assert (
+        "  1 key has changed since the backup, and the store no longer has the old" in done.stdout
+    )
     with fake_pd(answering(b'{"gc_safe_point": 220}')) as pd:
         told = verify(*options, "--pd", pd.address, "--json").document["differences"]
     assert told == {
@@ -284,7 +286,7 @@ def test_a_pd_that_does_not_answer_leaves_open_how_far_collection_has_come(tmp_p
     with fake_pd(answering(b"{}")) as pd:
         done = verify(*options, "--region-map", "none", "--pd", pd.address)
     assert done.code == 0
-    assert "how far garbage collection has come is not known: " in done.stderr
+    assert "cannot get the GC safe point from PD: " in done.stderr
 
 
 def test_a_store_or_map_that_is_none_is_exit_code_2(repository: Path, tmp_path: Path) -> None:
@@ -316,7 +318,7 @@ def test_progress_and_damage_go_to_stderr(repository: Path) -> None:
 def test_the_real_backup_of_a_cluster_is_whole() -> None:
     done = process("verify", "br-raw-v5.2.1", "--storage", require_shared(), "--level", "deep")
     assert done.returncode == 0
-    assert done.stdout.startswith("br-raw-v5.2.1: whole (level deep, 2 files, 12.0 KiB read, ")
+    assert done.stdout.startswith("br-raw-v5.2.1: valid (level deep, 2 files, 12.0 KiB read, ")
 
 
 def test_an_interrupt_ends_it_without_a_word_too_many(repository: Path) -> None:
@@ -330,7 +332,7 @@ def test_an_interrupt_ends_it_without_a_word_too_many(repository: Path) -> None:
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
     ) as running:
         assert running.stdout is not None
-        assert running.stdout.readline().startswith("end: whole")
+        assert running.stdout.readline().startswith("end: valid")
         running.send_signal(signal.SIGINT)
         _, stderr = running.communicate(timeout=60)
     # It may have been through already.

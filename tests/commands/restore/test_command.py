@@ -67,14 +67,14 @@ def test_what_may_lack_writes_is_said_to(repository: Path, tmp_path: Path) -> No
         listed = bkctl("list", "--storage", repository, "--json").document["backups"]
         assert [each["complete_through"] for each in listed if each["name"] == "full"] == [through]
         done = bkctl("restore", "full", "--storage", repository, "--to", tmp_path / f"db{through}")
-        assert ("full may lack writes" in done.stderr) == (not through)
+        assert ("full may be missing writes" in done.stderr) == (not through)
 
 
 def test_a_dry_run_changes_nothing(repository: Path, tmp_path: Path) -> None:
     before = sorted(tmp_path.iterdir())
     arguments = ["restore", "--storage", repository, "--to", tmp_path / "a" / "db", "--dry-run"]
     told = bkctl(*arguments)
-    assert (told.code, "would be made" in told.stdout) == (0, True)
+    assert (told.code, "would be created" in told.stdout) == (0, True)
     document = bkctl(*arguments, "--json").document
     assert (document["status"], document["backups"]) == ("planned", ["full", "incr"])
     assert document["size"] > 0
@@ -112,8 +112,8 @@ def test_a_damaged_newer_backup_is_not_passed_over_in_silence(
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (("latest", "--at", "5"), "exclude each other"),
-        (("--name", "a", "b"), "exclude each other"),
+        (("latest", "--at", "5"), "cannot be used together"),
+        (("--name", "a", "b"), "cannot be used together"),
         (("nope",), "no backup 'nope'"),
         (("--at", "5"), "no backup ends at 5"),
         (("--start-key", "62", "--end-key", "61"), "--end-key"),
@@ -299,4 +299,4 @@ def test_a_cluster_is_restored_into_only_by_a_pd_on_the_command_line(tmp_path: P
     assert (refused.code, "--to is missing" in refused.stderr) == (2, True)
     for option in ("--verify", "--into-nonempty"):
         refused = bkctl("restore", "--storage", tmp_path, "--to", tmp_path / "new", option)
-        assert (refused.code, "give --pd" in refused.stderr) == (2, True)
+        assert (refused.code, "specify --pd" in refused.stderr) == (2, True)

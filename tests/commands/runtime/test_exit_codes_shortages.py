@@ -57,6 +57,7 @@ def test_little_memory(
                 "no more processes or threads can be started" in ended.stderr
             )
             assert "damaged" not in ended.stdout + ended.stderr
+            assert "is corrupt" not in ended.stdout + ended.stderr
 
 
 @pytest.mark.parametrize("most", [16, 24])
@@ -71,6 +72,7 @@ def test_few_open_files(
         assert "Traceback" not in ended.stderr
         if ended.returncode:
             assert "damaged" not in ended.stdout + ended.stderr
+            assert "is corrupt" not in ended.stdout + ended.stderr
             assert "ulimit -n" in ended.stderr
 
 
@@ -93,6 +95,7 @@ def test_few_processes(
         if ended.returncode:
             assert "no more processes or threads can be started" in ended.stderr
             assert "damaged" not in ended.stdout + ended.stderr
+            assert "is corrupt" not in ended.stdout + ended.stderr
 
 
 @pytest.fixture
@@ -130,3 +133,4 @@ def test_a_full_disk(
         assert str(disk) in outcome.stderr
         assert "no space" in outcome.stderr.lower()
         assert "damaged" not in outcome.stdout + outcome.stderr
+        assert "is corrupt" not in outcome.stdout + outcome.stderr

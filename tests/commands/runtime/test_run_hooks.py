@@ -89,7 +89,7 @@ def test_a_hook_that_hangs_is_ended_with_all_it_started(
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     try:
         run_hook("--on-failure", stubborn, a_report(1000), 1, seconds=0.5)
-        assert "not over after 0.5 seconds, and ended" in capfd.readouterr().err
+        assert "timed out after 0.5 seconds and was terminated" in capfd.readouterr().err
         # The end of the pipe: nobody has its other end open any more.
         os.set_blocking(reader, True)
         assert os.read(reader, 1) == b""
@@ -105,7 +105,10 @@ def test_a_signal_ends_the_hook_and_no_more(
         "--on-success", f"cat >/dev/null; kill -{signal_name} $PPID; exec sleep 1000", a_report(), 0
     )
     err = capfd.readouterr().err
-    assert err == "bkctl: warning: --on-success: the command ended, as bkctl was told to stop\n"
+    assert (
+        err == "bkctl: warning: --on-success: the command was terminated because "
+        "bkctl was interrupted\n"
+    )
 
 
 def test_what_a_hook_leaves_running_on_purpose_stays(tmp_path: Path) -> None:

@@ -210,7 +210,7 @@ def test_signals_count_where_the_last_step_failed(signum: signal.Signals, runs: 
     arguments, outcome = runs.arguments("backup", "b")
     done = runs.run(_SIGNALLED_IN_STEP, arguments, WHEN="failing", SIGNUM=int(signum))
     assert done.returncode == CODES[signum], done.stderr
-    assert "bkctl: interrupted; nothing was published\n" in done.stderr
+    assert "bkctl: interrupted; no backup was finalized\n" in done.stderr
     assert not outcome.exists()
 
 
