@@ -41,7 +41,7 @@ def test_an_encoded_key_is_told_of(capsys):
 
 
 def test_a_name_of_a_table_is_refused_where_none_is_known():
-    with pytest.raises(UsageError, match=r"--start-key: 'shop\.orders' is no hexadecimal key"):
+    with pytest.raises(UsageError, match=r"--start-key: 'shop\.orders' is not a hexadecimal key"):
         KeyOptions(start_key="shop.orders").window()
 
 
@@ -95,7 +95,7 @@ def test_raw_keys_are_the_bytes_of_the_argument(raw_key: bytes) -> None:
 
 
 def test_a_bad_key_is_named() -> None:
-    with pytest.raises(UsageError, match=r"^--end-key: 'zz' is no hexadecimal key"):
+    with pytest.raises(UsageError, match=r"^--end-key: 'zz' is not a hexadecimal key"):
         KeyOptions(start_key="00", end_key="zz").window()
 
 
