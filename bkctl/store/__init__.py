@@ -1,1 +1,1 @@
-"""The source: a store opened without touching it, and iterators that cannot end silently."""
+"""Read a TiKV store's RocksDB without modifying it, using scans that never end early silently."""

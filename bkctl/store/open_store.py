@@ -1,6 +1,6 @@
-"""A store made ready for many readers: located, pinned, its logs flushed, its identity known.
+"""Open a store for many readers: locate it, snapshot it, replay its WAL and read its identity.
 
-RocksDB opens it in other processes only: what is wrong with a store does not end this one.
+RocksDB opens the store only in subprocesses, so a corrupt store cannot crash this process.
 """
 
 from __future__ import annotations
@@ -32,20 +32,18 @@ from bkctl.store.snapshot.probe_process import (
 from bkctl.store.snapshot.snapshot import PinnedView
 from bkctl.store.snapshot.wal_replay import flush_logs
 
-# What brings a pinned view up to date before anything is read of it.
-#
-# A store's newest writes are in its logs. Whoever replays them into the view does so in a process
-# of its own, as RocksDB may crash on them.
+# A store's newest writes are only in its WAL, which must be replayed into the snapshot before
+# anything is read. Replay runs in a subprocess, as RocksDB may crash on a corrupt WAL.
 
 
 class Replayer:
-    """Replays logs into one view: the store's own write-ahead logs, and nothing else.
+    """Replays a store's WAL into its snapshot; subclasses can also apply the Raft log.
 
-    It is started, told of the view, and asked to replay; closed in any case. One that `is_led` is
-    asked to replay by whoever leads several of them, with their views.
+    The call order is `start`, `pinned`, `replay`, and always `close`. If `is_led` is true, `replay`
+    is called by a coordinator of several stores instead of by `Source`.
 
-    Raises CorruptionError for logs that are damaged, SourceError for what cannot be read,
-    StorageError where the view has no room.
+    The methods raise CorruptionError for a corrupt log, SourceError for unreadable files, and
+    StorageError if the snapshot directory is full.
     """
 
     is_led = False
@@ -54,43 +52,46 @@ class Replayer:
         self._is_cancelled = is_cancelled
 
     def start(self, layout: StoreLayout) -> None:
-        """Look where logs are, and start its process before there are descriptors to inherit.
+        """Locate the logs and start any subprocess, before there are descriptors to inherit.
 
-        Most stores that are down cleanly need no process.
+        Most stores that were shut down cleanly need no subprocess.
         """
 
     def pinned(self, view: PinnedView) -> None:
-        """Told as soon as the view is pinned, so that other logs can be pinned at once."""
+        """Handle the creation of the store snapshot; subclasses snapshot their other logs here."""
 
     def has_work(self, view: PinnedView) -> bool:
-        """Whether there is anything to replay."""
+        """Return whether the snapshot has any log records to replay."""
         return view.has_wal
 
     def replay(self, folder: Path, source: Path) -> None:
-        """Replay all there is into SST files of `folder`; `source` is the store, for messages."""
+        """Replay all logs into SST files in `folder`; `source` is the store's
+        path, for messages.
+        """
         flush_logs(folder, source, self._is_cancelled)
 
     def close(self) -> None:
-        """End its process; may be called twice."""
+        """Stop the replay subprocess; safe to call twice."""
 
 
-def _unheard(message: str) -> None:
-    """Nobody is to be warned."""
+def _ignore_warning(message: str) -> None:
+    """Discard a warning."""
 
 
 class SourceOptions(Struct, frozen=True):
-    """How to open a store: `work_dir` takes the temporary view, `wal_dir` holds the logs.
+    """Options for opening a store.
 
-    `point_in_time` takes what lies before a damage in the MANIFEST's or the log's tail, as TiKV
-    would; without it such damage is an error. `api_version` overrides the
-    store's own. `raft_log` says how far the raft log is applied, `raft_dir` where it is if not
-    beside the kv store (`bkctl.cluster.replayed_store`).
+    `work_dir` holds the temporary store snapshot, and `wal_dir` is the WAL directory. With
+    `point_in_time`, a corrupt tail of the MANIFEST or WAL is ignored, as TiKV would; otherwise it
+    is an error. `api_version` overrides the store's own. `raft_log` selects how much of the Raft
+    log is applied, and `raft_dir` is its directory if that is not next to the KV RocksDB
+    (`bkctl.cluster.replayed_store`).
 
-    `master_key` is the file of the key of a store that is encrypted at rest, None for the one that
-    TiKV's own configuration names; `warn` is told of one that is not safe.
+    `master_key` is the key file of a store that is encrypted at rest, or None to use the one in
+    TiKV's configuration. `warn` is called if the key file has unsafe permissions.
 
-    With `salvages`, damaged SST files are no error: `Source.lost` tells which keys they cost.
-    `store_id` says which store it is if its own record of that is among them.
+    With `salvages`, corrupt SST files are not an error, and `Source.lost` lists the affected keys.
+    `store_id` identifies the store if its identity record is lost.
     """
 
     path: Path
@@ -103,22 +104,21 @@ class SourceOptions(Struct, frozen=True):
     master_key: Path | None = None
     salvages: bool = False
     store_id: int | None = None
-    warn: Callable[[str], None] = _unheard
+    warn: Callable[[str], None] = _ignore_warning
 
 
 class Source:
-    """A context manager: one consistent view of a store, from here to the end of the block.
+    """An open store, read through one consistent snapshot; a context manager.
 
-    `db_dir` is the view's folder, to be opened with `Database` in any process; `path` is the
-    store's own database directory, `manifest` its MANIFEST, for messages. `is_live` is whether
-    another process had the store open when it was pinned, `lineage` what it was then.
-    `unknown_files` are SST files in the store that its MANIFEST never mentions, `blob_files` those
-    of values that Titan keeps beside them. `lost` are the keys that damaged files cost, where that
-    is no error.
+    `db_dir` is the snapshot directory, which any process can open with `Database`. `path` and
+    `manifest` are the store's own database directory and MANIFEST, for messages. `is_live` is true
+    if another process had the store open at snapshot time, and `lineage` is its state at that time.
+    `unknown_files` are SST files that the MANIFEST never mentions, and `blob_files` are Titan's
+    blob files. `lost` lists the key ranges lost to corruption when salvaging.
     """
 
     place = ""
-    """Where the store is, if not on this machine."""
+    """The location of a remote store; empty for a store on this machine."""
     lost: tuple[LostKeys, ...] = ()
 
     def __init__(
@@ -127,17 +127,18 @@ class Source:
         is_cancelled: Callable[[], bool] = lambda: False,
         replayer: Replayer | None = None,
     ) -> None:
-        """Pin the store and read who it is; `replayer` replays its logs.
+        """Snapshot the store, replay its logs with `replayer`, and read its identity.
 
-        Raises SourceError for what cannot be read, CorruptionError for what is damaged,
-        StorageError where the temporary view has no room, CancelledError once `is_cancelled`.
+        Raise SourceError if the store cannot be read, CorruptionError if it is corrupt,
+        StorageError if there is no space for the snapshot, and CancelledError once `is_cancelled`
+        returns true.
         """
         layout = self._layout = locate(
             options.path, options.wal_dir, options.master_key, options.warn
         )
         self.options = options
         self._replayer = replayer or Replayer(is_cancelled)
-        # Both are started before there are descriptors to be inherited.
+        # Start both subprocesses before there are descriptors for them to inherit.
         self._inspector = Inspector(is_cancelled)
         try:
             self._replayer.start(layout)
@@ -165,9 +166,9 @@ class Source:
             raise
 
     def _identify(self) -> None:
-        """Read who the store is, once its logs are replayed."""
+        """Read the store's identity and column families; the logs must have been replayed."""
         self._replayer.close()
-        with self._naming_the_file():
+        with self._locating_crash():
             facts = self._inspector.open(self._view.db_dir, self.path)
         self.families, self.last_sequence = facts.families, facts.last_sequence
         self._has_regions = facts.has_regions
@@ -176,12 +177,12 @@ class Source:
         self._find_api_version(self.options.api_version)
 
     @contextlib.contextmanager
-    def _naming_the_file(self) -> Iterator[None]:
-        """Where RocksDB crashes within the block, find out on which file, as far as can be seen."""
+    def _locating_crash(self) -> Iterator[None]:
+        """If RocksDB crashes within the block, try to name the corrupt SST file in the error."""
         try:
             yield
         except StoreCrashError as crash:
-            # Loaded for this alone: it brings numpy.
+            # Imported late because it loads NumPy.
             from bkctl.sst.check.validation import check_outline
 
             for file in self.live_files():
@@ -193,7 +194,7 @@ class Source:
             raise
 
     def _find_api_version(self, given: int | None) -> None:
-        """Find how raw pairs are laid out, of which the store's record tells only a part."""
+        """Determine the API version; the identity record does not distinguish V1 from V1TTL."""
         self.is_ttl_known = True
         if given is None and self.ident.api_version == API_V1:
             config = read_tikv_config(self.path)
@@ -209,11 +210,11 @@ class Source:
         self.close()
 
     def rest(self) -> None:
-        """Say that no more is to be asked for now, so that nothing is kept for it."""
+        """Stop the inspection subprocess to free its memory; a later query restarts it."""
         self._inspector.rest()
 
     def close(self) -> None:
-        """Let the store go; may be called twice."""
+        """Remove the snapshot and stop the subprocesses; safe to call twice."""
         self._replayer.close()
         self._inspector.close()
         self._view.close()
@@ -221,27 +222,27 @@ class Source:
 
     @property
     def written_at(self) -> float:
-        """When its files were written to last, in unix seconds; 0 where that cannot be told."""
+        """The time of the last write to the store's files in Unix seconds, or 0 if unknown."""
         return last_write(self.path)
 
-    def moves_since(self, then: Lineage) -> list[Span] | None:
-        return self.lineage.moves_since(then, self._view.edits)
+    def moves_since(self, earlier: Lineage) -> list[Span] | None:
+        return self.lineage.moves_since(earlier, self._view.edits)
 
     def live_files(self) -> tuple[LiveFile, ...]:
-        """The SST files that make up the view, those that its logs were flushed into included."""
+        """Return the snapshot's SST files, including those created by replaying the logs."""
         return self._view.state.live_files
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """A folder to open with `Database`, in any process, that shows all but these files.
+        """Return a directory with the snapshot minus `files`, which `Database` can open.
 
-        Raises StorageError where it cannot be written.
+        Raise StorageError if the directory cannot be written.
         """
         return self._view.narrow(files)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Keep a file for workers as long as the view: in memory if the store is encrypted.
+        """Write a file for workers that lasts as long as the snapshot, and return its path.
 
-        Raises StorageError where there is no room.
+        The file is in memory if the store is encrypted. Raise StorageError if there is no space.
         """
         return self._view.add_file(name, content)
 
@@ -251,42 +252,47 @@ class Source:
         return self._layout.at_rest is not None
 
     def open_live(self, file: LiveFile) -> FileReader:
-        """Open a file of the view to read its plain bytes; StorageError."""
+        """Open an SST file of the snapshot to read it decrypted; raise StorageError on failure."""
         return self._view.open_copy(self.db_dir / file.name)
 
     def open_file(self, path: Path) -> FileReader:
-        """Open any file of the store's own, pinned or not, to read its plain bytes.
+        """Open any file of the store, in the snapshot or not, to read its decrypted contents.
 
-        Raises StorageError where it cannot be opened, SourceError where its key cannot be had.
+        Raise StorageError if it cannot be opened, and SourceError if its key is unavailable.
         """
         at_rest = self._layout.at_rest
         return FileReader(path) if at_rest is None else at_rest.open(path)
 
     def require(self, *families: str) -> None:
-        """Raise SourceError, by name, for a column family that the store does not have."""
+        """Raise SourceError if the store is missing any of these column families."""
         require_families(self.path, self.families, families)
 
     def has_region_records(self) -> bool:
-        """Whether the store has a record of any region, as TiKV's have."""
+        """Return whether the store has at least one Region record, as a TiKV store does."""
         return self._has_regions
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """The store's own region records, out of its `raft` family; SourceError without one."""
+        """Iterate over the Region records in the raft CF; raise SourceError if
+        that CF is missing.
+        """
         return self.raft_records(REGION_STATE_PREFIX, REGION_STATE_END)
 
     def raft_records(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The records `[lower, upper)` of the family `raft`; SourceError without one."""
+        """Iterate over `[lower, upper)` of the raft CF; raise SourceError if that CF is missing."""
         return self.records("raft", lower, upper)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The records `[lower, upper)` of a family, small ones; SourceError without the family."""
+        """Yield the records of a column family in `[lower, upper)`, which must be small.
+
+        Raise SourceError if the column family does not exist.
+        """
         self.require(family)
-        with self._naming_the_file():
+        with self._locating_crash():
             yield from self._inspector.records(family, lower, upper)
 
     def missing(self, family: str, keys: Sequence[bytes]) -> tuple[bytes, ...]:
-        """Tell which of `keys` a column family of the view does not show."""
-        with self._naming_the_file():
+        """Return those of `keys` that do not exist in a column family of the snapshot."""
+        with self._locating_crash():
             return self._inspector.missing(family, keys)
 
 

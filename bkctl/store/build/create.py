@@ -1,12 +1,12 @@
-"""Makes a new RocksDB directory out of finished SST files, without reading or writing a record.
+"""Create a RocksDB directory by ingesting SST files, without reading or writing any record.
 
     directory/
-      CURRENT MANIFEST-* *.sst *.log    as RocksDB leaves them
-      OPTIONS-*                         ours: what RocksDB 6.29 and later understand
+      CURRENT MANIFEST-* *.sst *.log    as written by RocksDB
+      OPTIONS-*                         written by bkctl, readable by RocksDB 6.29 and later
 
-The files are moved in as they are. RocksDB opens a moved file to sync it but writes nothing into
-it: the sequence number that a file gets when it is taken in is kept in the MANIFEST. So files may
-be hard links to others that must not change.
+The files are moved in unchanged. RocksDB opens a moved file to sync it but does not write to it:
+the sequence number assigned at ingestion is stored in the MANIFEST. The files may therefore be hard
+links to files that must not change.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from bkctl.process.shortage import advice_on, lack_in, reason_of
 LEVELS = 7
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
 _OPEN_FILES = 64
-# How RocksDB begins to say that it is a file that is at fault: no entries, an unknown codec, ...
+# Prefixes of RocksDB errors that are caused by the file itself: no entries, unknown codec, etc.
 _BAD_FILE = ("Corruption: ", "Invalid argument: ", "Not implemented: ")
 _LIBRARY_FILES = ("rocksdict-config.json", "LOG")
-# A newer library's own OPTIONS name options that older ones refuse. What is not named here has its
-# default. Levels grow from the last one up, as in TiKV.
+# The OPTIONS file of a newer RocksDB contains options that older versions reject. Options not
+# listed here keep their defaults. Levels are sized from the last level up, as in TiKV.
 _OPTIONS_HEAD = """\
 [Version]
   rocksdb_version=6.29.0
@@ -51,7 +51,7 @@ _OPTIONS_OF_FAMILY = """
 
 
 class TakenFile(Struct, frozen=True):
-    """A file of the store by its name there, with its first and its last key."""
+    """An ingested SST file: its name in the store and its first and last key."""
 
     name: str
     first_key: bytes
@@ -59,22 +59,23 @@ class TakenFile(Struct, frozen=True):
 
 
 class RefusedFile(Struct, frozen=True):
-    """A file that RocksDB would not take in, by the name that messages have for it, and why."""
+    """An SST file that RocksDB refused to ingest: its display name and the reason (`what`)."""
 
     shown_name: str
     what: str
 
 
 class NewStore:
-    """A RocksDB directory while it is made; a context manager, which closes it.
+    """A RocksDB directory under construction; a context manager that closes the database.
 
-    `families` are made besides those of TiKV. Only what `finish` has completed is a store.
+    `families` are created in addition to TiKV's column families. The directory is a usable store
+    only after `finish`.
     """
 
     def __init__(self, path: Path, families: Iterable[str] = (), *, levels: int = LEVELS) -> None:
-        """Create the directory `path` with an empty store; StorageError where that fails.
+        """Create an empty store in the new directory `path`; raise StorageError on failure.
 
-        With more than the usual `levels` it can be opened only by who knows their number.
+        If `levels` is higher than the default, the same number is needed to open the store.
         """
         self.path = path
         self.families = tuple(dict.fromkeys([*TIKV_FAMILIES, *families]))
@@ -82,7 +83,9 @@ class NewStore:
         try:
             path.mkdir(FOLDER_MODE)
         except OSError as e:
-            raise StorageError(f"{path}: cannot be made ({reason_of(e)})") from None
+            raise StorageError(
+                f"{path}: cannot create the store directory ({reason_of(e)})"
+            ) from None
         try:
             self._db: Rdict | None = Rdict(
                 str(path), _options(levels, creating=True), column_families=options
@@ -97,10 +100,9 @@ class NewStore:
         self._close()
 
     def ingest(self, family: str, paths: Sequence[Path]) -> None:
-        """Move SST files into a column family; where two hold a key, the later call's counts.
+        """Move SST files into a column family; for duplicate keys, the later call wins.
 
-        Raises CorruptionError where one is no SST file that can be taken in, StorageError for all
-        else.
+        Raise CorruptionError if RocksDB rejects a file as invalid, StorageError for other failures.
         """
         db = self._opened()
         options = IngestExternalFileOptions()
@@ -115,14 +117,14 @@ class NewStore:
                 handle.close()
 
     def files(self) -> list[TakenFile]:
-        """The files that were taken in, under the names that the store gave them."""
+        """Return the ingested files, under the names that RocksDB assigned to them."""
         return [
             TakenFile(file["name"].lstrip("/"), file["start_key"] or b"", file["end_key"] or b"")
             for file in self._opened().live_files()
         ]
 
     def finish(self) -> None:
-        """Close the store, remove what only the library needs, and sync the directory."""
+        """Close the store, remove rocksdict's auxiliary files, and sync the directory."""
         self._close()
         try:
             for name in _LIBRARY_FILES:
@@ -135,12 +137,13 @@ class NewStore:
                 os.close(fd)
         except OSError as e:
             raise StorageError(
-                f"{e.filename or self.path}: cannot be written ({reason_of(e)}){advice_on(e)}"
+                f"{e.filename or self.path}: cannot be written while creating the store "
+                f"({reason_of(e)}){advice_on(e)}"
             ) from None
 
     def _opened(self) -> Rdict:
         if self._db is None:
-            raise ValueError(f"{self.path} is closed")
+            raise ValueError(f"cannot use the new store {self.path}: it is closed")
         return self._db
 
     def _close(self) -> None:
@@ -169,20 +172,24 @@ class NewStore:
             return CorruptionError(f"{self.path}: {text}")
         if lack := lack_in(text):
             return StorageError(f"{self.path}: {lack}")
-        return StorageError(f"{self.path}: {text}; check space and permissions there")
+        return StorageError(
+            f"{self.path}: cannot create the store: {text}; check space and permissions in "
+            "that directory"
+        )
 
 
 def ingest_named(
     store: NewStore, family: str, named: Sequence[tuple[str, Path]]
 ) -> RefusedFile | None:
-    """Move in files, each given as (name for messages, path); the first that is refused, if any.
+    """Ingest (display name, path) files and return the first that RocksDB rejects, or None.
 
-    Raises CorruptionError where that cannot be told, StorageError for all else.
+    Raise CorruptionError if the rejected file cannot be identified, StorageError for other
+    failures.
     """
     try:
         store.ingest(family, [path for _, path in named])
     except CorruptionError:
-        # RocksDB does not say which; what it refuses alone is the one.
+        # RocksDB does not name the bad file, so find it by ingesting one file at a time.
         for shown_name, path in named:
             if path.exists():
                 try:
@@ -198,9 +205,9 @@ def ingest_named(
 def _options(levels: int, *, creating: bool = False) -> Options:
     options = Options(raw_mode=True)
     options.set_num_levels(levels)
-    # The store is handed over as it is made: rearranging is for whoever uses it.
+    # Compaction is left to the program that later uses the store.
     options.set_disable_auto_compactions(True)
-    # With a level to itself, each backup of a chain is sorted; otherwise all would share level 0.
+    # This puts each backup of a chain in its own sorted level, instead of all in level 0.
     options.set_level_compaction_dynamic_level_bytes(False)
     if creating:
         options.create_if_missing(True)

@@ -1,7 +1,7 @@
-"""Makes a new store out of SST files in a process of its own.
+"""Build a new store from SST files in a subprocess.
 
-RocksDB reads files when it takes them in, and can crash on one that is made to do harm. That then
-ends the helper, and an error names the files.
+RocksDB reads files during ingestion and can crash on a maliciously crafted one. Such a crash ends
+only the subprocess, and is reported as an error that names the files.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SHOWN_FILES = 4
 
 
 class NamedFile(Struct, frozen=True):
-    """A finished SST file at `path`, by the name that messages have for it."""
+    """The path of a complete SST file and the name to show for it in messages."""
 
     shown_name: str
     path: Path
@@ -45,10 +45,10 @@ class _Finish(Struct, frozen=True):
 
 
 class StoreBuilder:
-    """Makes a NewStore in a helper; a context manager, at whose end the helper is gone."""
+    """Builds a NewStore in a subprocess; a context manager that stops the subprocess on exit."""
 
     def __init__(self) -> None:
-        """Start the helper; `make` says what store to make."""
+        """Start the subprocess; call `make` next to create the store."""
         self._helper = Helper(_Builder, "builder")
         self._helper.start()
 
@@ -59,18 +59,18 @@ class StoreBuilder:
         self._helper.close()
 
     def make(self, path: Path, families: Iterable[str]) -> None:
-        """Create the directory `path` with an empty store; StorageError where that fails."""
+        """Create an empty store in the new directory `path`; raise StorageError on failure."""
         self._ask(_Make(path, tuple(families)), str(path))
 
     def ingest(self, family: str, files: Sequence[NamedFile]) -> RefusedFile | None:
-        """Move files into a column family; the one, if any, that is no sound SST file.
+        """Move SST files into a column family; return the file rejected as invalid, or None.
 
-        Raises CorruptionError where RocksDB crashes on one of them, StorageError for all else.
+        Raise CorruptionError if RocksDB crashes on a file, StorageError for other failures.
         """
         return self._ask(_Ingest(family, tuple(files)), _names_of(files))
 
     def finish(self) -> None:
-        """Complete the store; StorageError where that fails."""
+        """Finalize and close the store; raise StorageError on failure."""
         self._ask(_Finish(), "the new store")
 
     def _ask(self, request: _Make | _Ingest | _Finish, what: str) -> RefusedFile | None:
@@ -78,13 +78,15 @@ class StoreBuilder:
             answers = list(self._helper.ask(request))
         except HelperDiedError as e:
             if e.is_crash:
-                raise CorruptionError(f"{what}: RocksDB crashed on taking it in ({e})") from None
-            raise WorkerDiedError(f"{what}: the process that makes the store ended: {e}") from None
+                raise CorruptionError(f"{what}: RocksDB crashed during ingestion ({e})") from None
+            raise WorkerDiedError(
+                f"{what}: the subprocess that builds the store ended unexpectedly: {e}"
+            ) from None
         return answers[0] if answers else None
 
 
 class _Builder:
-    """What the helper does; it makes one store."""
+    """Handles the create, ingest and finish requests for one store inside the subprocess."""
 
     def __init__(self) -> None:
         from bkctl.store.build import create as new_store

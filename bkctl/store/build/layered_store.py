@@ -1,12 +1,12 @@
-"""A temporary store of finished SST files in layers, each newer than the one below it.
+"""Build a temporary store from layers of SST files, so that they can be read as one.
 
     level 0   the newest layer       RocksDB's merging iterator reads all layers
     ...                              as one, in key order
     level n   the oldest layer
 
-The store lives as long as its reader needs it, and is never synced. Its files may be hard links:
-none is written into. However many layers there are, each has a level, so that a scan has one file
-of each open at a time, and its buffers do not grow with the number of files.
+The store exists only while it is read, and is never synced. Its files are never written to, so they
+may be hard links. Each layer has its own level, so a scan keeps one file per layer open and its
+buffers do not grow with the number of files.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _FILE = re.compile(r"(?:\S*/)?(\d{6,}\.sst)")
 
 
 class LayerFile(Struct, frozen=True):
-    """A finished SST file for column family `family`, all of whose keys lie in `[lower, upper)`.
+    """A complete SST file of column family `family` whose keys are all in `[lower, upper)`.
 
-    `path` is moved into the store; `shown_name` replaces the name it gets there in messages.
+    `path` is moved into the store. Messages show `shown_name` instead of the file's new name.
     """
 
     shown_name: str
@@ -41,22 +41,23 @@ class LayerFile(Struct, frozen=True):
 
 
 class LayeredStore(Struct, frozen=True):
-    """A store made by `build_layers`: what is needed to open it, in this process or another."""
+    """The information needed to open a store built by `build_layers`, in any process."""
 
     db_dir: Path
     layers: int
     shown_names: tuple[tuple[str, str], ...]
 
     def open(self) -> Database:
-        """Open it for reading; errors name the files as they were called before."""
+        """Open the store for reading; errors show the files' original names."""
         return _LayeredDatabase(self)
 
 
 def build_layers(db_dir: Path, layers: Sequence[Sequence[LayerFile]]) -> LayeredStore:
-    """Make the store `db_dir` of layers, oldest first; files of a layer and family are disjoint.
+    """Build a store in `db_dir` from `layers` of SST files, oldest layer first.
 
-    Raises CorruptionError, naming the file, where one is no SST file or holds keys outside its
-    bounds, StorageError where the directory fails.
+    Files of the same layer and column family must not overlap. Raise CorruptionError, naming the
+    file, if a file is not a valid SST file or has keys outside its bounds. Raise StorageError if
+    the directory cannot be written.
     """
     by_inode = {file.path.stat().st_ino: file for layer in layers for file in layer}
     with NewStore(db_dir, levels=_levels(len(layers))) as store:
@@ -70,13 +71,15 @@ def build_layers(db_dir: Path, layers: Sequence[Sequence[LayerFile]]) -> Layered
         for taken in store.files():
             file = by_inode[(db_dir / taken.name).stat().st_ino]
             if not file.lower <= taken.first_key <= taken.last_key < file.upper:
-                raise CorruptionError(f"{file.shown_name}: holds keys outside the range it is for")
+                raise CorruptionError(
+                    f"{file.shown_name}: the SST file holds keys outside the range recorded for it"
+                )
             shown_names.append((taken.name, file.shown_name))
     return LayeredStore(db_dir, len(layers), tuple(shown_names))
 
 
 class _LayeredDatabase(Database):
-    """The store, read with buffers that all its layers share."""
+    """A reader of a layered store that divides its readahead budget among the layers."""
 
     def __init__(self, store: LayeredStore) -> None:
         self._shown_names = dict(store.shown_names)
@@ -84,13 +87,13 @@ class _LayeredDatabase(Database):
         super().__init__(store.db_dir, store.db_dir, _levels(store.layers))
 
     def error(self, error: Exception) -> BkctlError:
-        told = super().error(error)
-        if not isinstance(told, CorruptionError):
-            return told
-        text = str(told)
+        translated = super().error(error)
+        if not isinstance(translated, CorruptionError):
+            return translated
+        text = str(translated)
         names = [self._shown_names[n] for n in _FILE.findall(text) if n in self._shown_names]
         if not names:
-            return told
+            return translated
         what = text.rpartition("Corruption: ")[2]
         return CorruptionError(f"{names[0]}: {_FILE.sub('the file', what)}")
 

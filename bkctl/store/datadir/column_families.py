@@ -1,4 +1,4 @@
-"""Which column families a store has to have."""
+"""Check that a store has the required column families."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from pathlib import Path
 from bkctl.errors import SourceError
 
 BLOB_FAMILY = "default"
-"""The family whose values Titan keeps in blob files; TiKV turns it on for no other."""
+"""The only column family for which TiKV enables Titan, which stores values in blob files."""
 
 
 def require_families(source: Path, found: Sequence[str], families: Sequence[str]) -> None:
-    """Raise SourceError, by name, for a column family that is not among those `found`."""
+    """Raise SourceError, naming the missing ones, unless all `families` are in `found`."""
     missing = [name for name in families if name not in found]
     if missing:
         raise SourceError(
-            f"{source}: no column family {', '.join(missing)}; it has {', '.join(sorted(found))}"
-            + (" (a raw store is backed up with --raw)" if "write" in missing else "")
+            f"{source}: the store has no column family {', '.join(missing)}; it has "
+            f"{', '.join(sorted(found))}"
+            + (" (to back up a RawKV store, use --raw)" if "write" in missing else "")
         )

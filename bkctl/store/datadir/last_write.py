@@ -1,4 +1,4 @@
-"""When a store was written to last, and whether it was since, by its files."""
+"""Use file metadata to find when a store was last written and whether it has changed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ _MAX_SECONDS = float(1 << 36)  # fits a TSO
 
 
 def last_write(store: Path) -> float:
-    """When the newest file of a data directory, or of a database, changed, in unix seconds.
+    """Return the latest modification time in a data or RocksDB directory, in Unix seconds.
 
-    0 where that cannot be told.
+    Return 0 if it cannot be determined.
     """
     return min(max(_times_of(store), default=0.0), _MAX_SECONDS)
 
 
 def state_of_files(store: Path) -> str:
-    """The files that a database is made of, with their sizes: others once it was written to."""
+    """Return the names and sizes of a RocksDB's files, as a string that changes on any write."""
     with os.scandir(store) as entries:
         found = [
             f"{entry.name} {entry.stat().st_size}"
@@ -31,6 +31,6 @@ def state_of_files(store: Path) -> str:
 
 def _times_of(store: Path) -> Iterator[float]:
     for folder in (store, store / "db", store / "raft-engine"):
-        with suppress(OSError), os.scandir(folder) as entries:  # who opens it will say so
+        with suppress(OSError), os.scandir(folder) as entries:  # errors are reported on opening
             for entry in entries:
                 yield entry.stat().st_mtime

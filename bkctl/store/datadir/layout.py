@@ -1,15 +1,15 @@
-"""Where a store's files lie, and whether bkctl can read them.
+"""Locate a store's files and check that bkctl supports its layout.
 
-A TiKV data directory and what matters in it:
+The relevant contents of a TiKV data directory:
 
     data directory/
-      db/            the kvdb: CURRENT, MANIFEST-*, OPTIONS-*, *.sst, *.log
-        titandb/     values of Titan in *.blob files (`bkctl.store.titan`)
-      file.dict key.dict   which files are encrypted at rest, how, with which keys (`atrest`)
-      tablets/       one RocksDB a region (partitioned engine) -> refused
-      raft/ raft-engine/ snap/ import/                         not read
+      db/                  the KV RocksDB: CURRENT, MANIFEST-*, OPTIONS-*, *.sst, *.log
+        titandb/           Titan's *.blob files (`bkctl.store.titan`)
+      file.dict key.dict   dictionaries for encryption at rest (`bkctl.store.encryption`)
+      tablets/             one RocksDB per Region (partitioned engine), not supported
+      raft/ raft-engine/ snap/ import/   not read by this package
 
-A directory that is no TiKV data directory but holds a CURRENT is taken as a RocksDB directory.
+Any other directory that contains a CURRENT file is treated as a RocksDB directory.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from bkctl.store.encryption.dictionary import AtRest
 
 _DICTIONARIES = ("file.dict", "key.dict")
-# Some 10 kB a column family.
+# An OPTIONS file has about 10 kB per column family.
 _MAX_OPTIONS = 16 << 20
 
 
 class StoreLayout(Struct, frozen=True):
-    """A store's directories: `db_dir` holds CURRENT, `wal_dir` the write-ahead logs.
+    """A store's directories: `db_dir` contains CURRENT, `wal_dir` the write-ahead logs (WAL).
 
-    `told_wal_dir` is another folder that the OPTIONS file names for them and that is there: which
-    of the two it is, the logs tell. `is_wal_dir_given` is whether the user named the folder.
-    `at_rest` are the dictionaries of a store that has encrypted files.
+    `told_wal_dir` is a different, existing WAL directory named in the OPTIONS file; the WAL files
+    found decide which of the two is used. `is_wal_dir_given` is true if the user specified the
+    directory. `at_rest` holds the encryption dictionaries of a store that has encrypted files.
     """
 
     db_dir: Path
@@ -57,17 +57,21 @@ def locate(
     master_key: Path | None = None,
     warn: Callable[[str], None] = lambda message: None,
 ) -> StoreLayout:
-    """Find the RocksDB directory at `path` (a data directory, its `db/`, or any RocksDB).
+    """Return the layout of the store at `path` (a data directory, its `db/`, or any RocksDB).
 
-    `wal_dir` overrides where the write-ahead logs are looked for; without it they are in the
-    database directory, or where the newest OPTIONS file says. `master_key` and `warn` are for a
-    store that is encrypted at rest, as AtRest takes them. Raises SourceError, naming the reason,
-    for what is no RocksDB or what bkctl cannot read, CorruptionError for damaged dictionaries.
+    `wal_dir` overrides the WAL directory, which defaults to the database directory or the one named
+    in the newest OPTIONS file. `master_key` and `warn` are passed to AtRest for a store that is
+    encrypted at rest. Raise SourceError if `path` is not a RocksDB that bkctl can read, and
+    CorruptionError if the encryption dictionaries are corrupt.
     """
     if not path.exists():
-        raise SourceError(f"{path}: no such directory; give the TiKV data directory or its db/")
+        raise SourceError(
+            f"{path}: no such directory; specify the TiKV data directory or its db/ subdirectory"
+        )
     if not path.is_dir():
-        raise SourceError(f"{path}: not a directory; give the TiKV data directory or its db/")
+        raise SourceError(
+            f"{path}: not a directory; specify the TiKV data directory or its db/ subdirectory"
+        )
     try:
         return _locate(path, wal_dir, master_key, warn)
     except OSError as e:
@@ -75,16 +79,16 @@ def locate(
 
 
 def newest_options(db_dir: Path) -> tuple[int, str]:
-    """The number and the name of a RocksDB's newest OPTIONS file; 0 if there is none."""
+    """Return the number and name of a RocksDB's newest OPTIONS file, or (0, "") if it has none."""
     names = os.listdir(db_dir)
     found = (re.fullmatch(r"OPTIONS-(\d+)", name) for name in names)
     return max(((int(match.group(1)), match.group()) for match in found if match), default=(0, ""))
 
 
 def is_encrypted(path: Path) -> bool:
-    """Whether a store, at `path` as `locate` takes it, has files that are encrypted at rest.
+    """Return whether the store at `path` (see `locate`) has files that are encrypted at rest.
 
-    Needs no key. Raises CorruptionError, SourceError for dictionaries that cannot be read.
+    No key is needed. Raise CorruptionError or SourceError if the dictionaries cannot be read.
     """
     at_rest = _open_dictionaries(_db_dir(path), None, lambda message: None)
     if at_rest is not None:
@@ -93,12 +97,12 @@ def is_encrypted(path: Path) -> bool:
 
 
 def is_in_use(path: Path) -> bool:
-    """Whether a process has a store open, at `path` as `locate` takes it."""
+    """Return whether any process has the store at `path` (see `locate`) open."""
     return is_open(_db_dir(path))
 
 
 def stores_in(path: Path) -> list[Path]:
-    """The data directories right below a folder that is none itself, in order."""
+    """Return the TiKV data directories directly under `path`, sorted; [] if `path` is a store."""
     try:
         if (path / "CURRENT").exists() or (path / "db").exists():
             return []
@@ -118,33 +122,43 @@ def _locate(
     if not (db_dir / "CURRENT").exists():
         if (path / "tablets").is_dir():
             raise SourceError(
-                f"{path}: a partitioned store (tablets/): each region is a RocksDB of its own, "
-                "which bkctl cannot read; back it up through the cluster"
+                f"{path}: cannot read a partitioned store (tablets/), in which each Region is a "
+                "separate RocksDB; back it up through the running cluster with br"
             )
         manifests = any(name.startswith("MANIFEST-") for name in os.listdir(path))
-        what = "its CURRENT file is missing" if manifests else "no RocksDB directory (no CURRENT)"
+        what = (
+            "the store's CURRENT file is missing"
+            if manifests
+            else "not a RocksDB directory (no CURRENT file)"
+        )
         near = next(filter(_is_data_directory, [path.parent, *sorted(path.iterdir())]), None)
-        meant = "the TiKV data directory or its db/" if manifests or near is None else f"{near}"
-        raise SourceError(f"{path}: {what}; give {meant}")
+        meant = (
+            "the TiKV data directory or its db/ subdirectory"
+            if manifests or near is None
+            else f"{near}"
+        )
+        raise SourceError(f"{path}: {what}; specify {meant}")
     at_rest = _open_dictionaries(db_dir, master_key, warn)
     options = _newest_options(db_dir, at_rest)
     recycles = _recycles(options)
     if wal_dir is None:
-        told = _told_wal_dir(db_dir, options)
-        return StoreLayout(db_dir, db_dir, recycles, told, at_rest=at_rest)
+        configured = _configured_wal_dir(db_dir, options)
+        return StoreLayout(db_dir, db_dir, recycles, configured, at_rest=at_rest)
     if not wal_dir.is_dir():
-        raise SourceError(f"{wal_dir}: no such directory for the write-ahead logs (--wal-dir)")
+        raise SourceError(
+            f"{wal_dir}: no such directory; set --wal-dir to the directory of the write-ahead logs"
+        )
     return StoreLayout(db_dir, wal_dir, recycles, is_wal_dir_given=True, at_rest=at_rest)
 
 
 def _is_data_directory(path: Path) -> bool:
-    return os.path.exists(path / "db" / "CURRENT")  # False, too, where nobody may look
+    return os.path.exists(path / "db" / "CURRENT")  # also False if access is denied
 
 
 def _open_dictionaries(
     db_dir: Path, master_key: Path | None, warn: Callable[[str], None]
 ) -> AtRest | None:
-    """The dictionaries of a store that has encrypted files, None for one that has not."""
+    """Open the store's encryption dictionaries; return None if no file is encrypted."""
     folder = next((f for f in (db_dir.parent, db_dir) if _has_dictionaries(f)), None)
     if folder is None:
         return None
@@ -171,8 +185,8 @@ def _newest_options(db_dir: Path, at_rest: AtRest | None) -> str:
     text = at_rest.read_small(path, _MAX_OPTIONS).decode("utf-8", "replace")
     if "[DBOptions]" not in text:
         raise CorruptionError(
-            f"{path}: is no OPTIONS file when decrypted as {at_rest.path} says: one of the two is "
-            "damaged, or from another moment"
+            f"{path}: not a valid OPTIONS file after decryption with its entry in {at_rest.path}: "
+            "one of the two files is corrupt, or they were copied at different times"
         )
     return text
 
@@ -182,18 +196,20 @@ def _recycles(options: str) -> bool:
     return match is not None and int(match.group(1)) > 0
 
 
-def _told_wal_dir(db_dir: Path, options: str) -> Path | None:
-    """The folder of logs that the OPTIONS file names, if it is there and not the database's own."""
+def _configured_wal_dir(db_dir: Path, options: str) -> Path | None:
+    """Return the WAL directory named in the OPTIONS file if it exists and is not `db_dir`."""
     match = re.search(r"^\s*wal_dir=(\S.*?)\s*$", options, re.MULTILINE)
     if match is None:
         return None
-    told = db_dir / match.group(1)
-    if told.is_dir():
-        return None if told.samefile(db_dir) else told
-    # A RocksDB keeps a current log always, and names its own folder where that is moved, too.
-    if told.name == db_dir.name or any(re.fullmatch(r"\d+\.log", n) for n in os.listdir(db_dir)):
+    configured = db_dir / match.group(1)
+    if configured.is_dir():
+        return None if configured.samefile(db_dir) else configured
+    # RocksDB always keeps a current WAL file, and after a move its OPTIONS still name the old path.
+    if configured.name == db_dir.name or any(
+        re.fullmatch(r"\d+\.log", n) for n in os.listdir(db_dir)
+    ):
         return None
     raise SourceError(
-        f"{db_dir}: its write-ahead logs are kept in {told}, which is not there; "
-        "say where they are with --wal-dir (or --wal-dir of an empty directory if there are none)"
+        f"{db_dir}: the store's write-ahead logs are kept in {configured}, which does not exist; "
+        "specify their directory with --wal-dir (an empty directory if there are none)"
     )

@@ -1,8 +1,8 @@
-"""Places for plain text that are in memory alone: files without a name, and a folder.
+"""Provide memory-only files and directories, so that decrypted data never reaches a disk.
 
-A file without a name (memfd) is gone with the process that made it, however that ends. RocksDB
-makes files of its own, and needs a folder for them: one on a file system that is memory (tmpfs),
-which a killed run leaves behind until the next one (`bkctl.process.folders`).
+An anonymous file (memfd) disappears when its process ends, even if the process is killed. RocksDB
+creates its own files and needs a directory on a memory file system (tmpfs). A killed run leaves
+that directory behind until the next run removes it (`bkctl.process.folders`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bkctl.errors import SourceError, StorageError
 from bkctl.process.folders import PrivateFolder, remove_leftovers
 
 _SHARED_MEMORY = Path("/dev/shm")
-# Of each mount: … major:minor … - file system …
+# One line per mount: … major:minor … - file system …
 _MOUNTS = Path("/proc/self/mountinfo")
 _PREFIX = "bkctl-memory-"
 _MEMORY_SYSTEMS = ("tmpfs", "ramfs")
@@ -24,10 +24,10 @@ _MIB = 1 << 20
 
 
 class MemoryFile:
-    """A file without a name, in memory; open until `close`."""
+    """An anonymous in-memory file (memfd) that stays open until `close`."""
 
     def __init__(self, chunks: Iterable[bytes] = ()) -> None:
-        """Make it of these bytes; StorageError where the system has no memory for it."""
+        """Create the file from `chunks`; raise StorageError if there is not enough memory."""
         self._fd = -1
         try:
             self._fd = os.memfd_create("bkctl", os.MFD_CLOEXEC)
@@ -37,54 +37,57 @@ class MemoryFile:
                     view = view[os.write(self._fd, view) :]
         except AttributeError:
             raise SourceError(
-                "this system has no memory files (memfd), which an encrypted store needs; "
-                "run bkctl on Linux"
+                "cannot read an encrypted store: this system does not support in-memory files "
+                "(memfd); run bkctl on Linux"
             ) from None
         except OSError as e:
             self.close()
-            raise StorageError(f"no memory for decrypted files ({e.strerror})") from None
+            raise StorageError(
+                f"cannot create an in-memory file for decrypted data ({e.strerror})"
+            ) from None
         except BaseException:
             self.close()
             raise
 
     @property
     def path(self) -> Path:
-        """Where this and other processes of the user find it, until it is closed."""
+        """The /proc path at which the user's processes can open the file until it is closed."""
         return Path(f"/proc/{os.getpid()}/fd/{self._fd}")
 
     @property
     def descriptor(self) -> int:
-        """The open file's own."""
+        """The file descriptor of the open file."""
         return self._fd
 
     def close(self) -> None:
-        """Let it go; may be called twice."""
+        """Close the file and free its memory; safe to call twice."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
-    """A new folder in memory, with room for `needed` bytes, to be used as a context manager.
+    """Create a directory on a tmpfs with `needed` bytes free; use it as a context manager.
 
-    It is in `work_dir`, or else the system's place for temporary files, if that is memory, or in
-    /dev/shm. Raises StorageError, saying what to do, where none has the room.
+    Use `work_dir` (by default the system's temporary directory) if it is on a tmpfs, otherwise
+    /dev/shm. Raise StorageError if neither has enough space.
     """
     places = [place for place in _places(work_dir) if _is_memory(place)]
     free = {place: _free(place) for place in places}
     for place in places:
         if free[place] >= needed:
             return PrivateFolder(_PREFIX, place)
-    there = ", ".join(f"{place} has {size // _MIB} MiB free" for place, size in free.items())
+    available = ", ".join(f"{place} has {size // _MIB} MiB free" for place, size in free.items())
     raise StorageError(
-        f"the write-ahead logs of an encrypted store are replayed in memory, which takes up to "
-        f"{-(-needed // _MIB)} MiB of a tmpfs; {there or f'{_SHARED_MEMORY} is none'}: make it "
-        "larger (mount -o remount,size=…, docker --shm-size), or set --work-dir to a larger tmpfs"
+        "cannot replay the write-ahead logs of an encrypted store in memory: this needs up to "
+        f"{-(-needed // _MIB)} MiB of a tmpfs; {available or f'{_SHARED_MEMORY} is not a tmpfs'}: "
+        "enlarge the tmpfs (mount -o remount,size=…, docker --shm-size), or set --work-dir to a "
+        "larger tmpfs"
     )
 
 
 def remove_memory_leftovers(work_dir: Path | None) -> None:
-    """Remove what runs that were killed have left in memory."""
+    """Remove the tmpfs directories left behind by killed runs."""
     for place in _places(work_dir):
         remove_leftovers(place, _PREFIX)
 
@@ -100,7 +103,7 @@ def _free(place: Path) -> int:
 
 
 def _is_memory(place: Path) -> bool:
-    """Whether a folder lies on a file system that is memory and nothing else."""
+    """Return whether a directory is on a memory-only file system (tmpfs or ramfs)."""
     try:
         device = place.stat().st_dev
         mounts = _MOUNTS.read_text("utf-8", "replace").splitlines()

@@ -1,4 +1,4 @@
-"""How files of a store that may be live are opened, and linked into a private folder."""
+"""Open the files of a possibly running store and link them into a private directory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SPARE_DESCRIPTORS = 256
 
 
 def current(db_dir: Path) -> bytes:
-    """What CURRENT says."""
+    """Return the contents of the store's CURRENT file."""
     path = db_dir / "CURRENT"
     with reading(path):
         return read_small(path, _MAX_CURRENT)
@@ -35,7 +35,7 @@ def current(db_dir: Path) -> bytes:
 
 @contextlib.contextmanager
 def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
-    """A MANIFEST's descriptor, and its size now."""
+    """Open a MANIFEST and yield its file descriptor and current size."""
     with reading(manifest):
         descriptor = open_regular(manifest, MAX_BYTES)
     try:
@@ -46,17 +46,19 @@ def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
 
 @contextlib.contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Say in bkctl's words where `path`, which a store must have, cannot be read."""
+    """Convert an OSError on the required store file `path` to CorruptionError or SourceError."""
     try:
         yield
     except FileNotFoundError:
-        raise CorruptionError(f"{path}: missing; the store is incomplete") from None
+        raise CorruptionError(
+            f"{path}: missing; the store is incomplete without this file"
+        ) from None
     except OSError as e:
         raise SourceError(unreadable(path, e)) from None
 
 
 def size_of(path: Path) -> int:
-    """The file's size now; -1 where it is gone."""
+    """Return the file's current size, or -1 if it does not exist."""
     try:
         return path.stat().st_size
     except FileNotFoundError:
@@ -64,17 +66,20 @@ def size_of(path: Path) -> int:
 
 
 def manifest_name(named: bytes, db_dir: Path) -> str:
-    """The MANIFEST that CURRENT says; CorruptionError where it says none."""
+    """Return the MANIFEST name in CURRENT's contents, `named`; raise CorruptionError if invalid."""
     match = re.fullmatch(rb"(MANIFEST-\d+)\n", named)
     if match is None:
-        raise CorruptionError(f"{db_dir / 'CURRENT'}: damaged: it does not name a MANIFEST")
+        raise CorruptionError(
+            f"{db_dir / 'CURRENT'}: the file is corrupt: it does not name a MANIFEST"
+        )
     return match.group(1).decode()
 
 
 def open_sized(path: Path, size: int, named: str) -> int:
-    """Open a file that a MANIFEST says has `size` bytes; `named` is how it says so, for errors.
+    """Open a file that a MANIFEST lists with `size` bytes, and return its descriptor.
 
-    Raises CorruptionError where it is missing or of another size, SourceError.
+    `named` describes the MANIFEST entry in errors. Raise CorruptionError if the file is missing or
+    has another size, SourceError if it cannot be read.
     """
     try:
         descriptor = open_regular(path)
@@ -85,29 +90,31 @@ def open_sized(path: Path, size: int, named: str) -> int:
     found = os.fstat(descriptor).st_size
     if found != size:
         os.close(descriptor)
-        raise CorruptionError(f"{path}: is {found} bytes, the MANIFEST says {size}")
+        raise CorruptionError(
+            f"{path}: wrong file size: the file is {found} bytes, the MANIFEST says {size}"
+        )
     return descriptor
 
 
 def link_open(link: Path, descriptor: int, original: Path) -> None:
-    """Make `link` lead to the open file, which is called `original` in the store."""
+    """Create `link` to the open file `descriptor`, whose path in the store is `original`."""
     target = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
     if target.exists():
         link.symlink_to(target)
         return
-    try:  # no /proc: a hard link needs the private folder on the store's file system
+    try:  # without /proc, use a hard link, which must be on the store's file system
         os.link(original, link)
     except OSError as e:
         if e.errno in (errno.EXDEV, errno.EPERM):
             raise SourceError(
-                f"{link.name}: cannot be pinned without /proc; set --work-dir to a directory "
-                "on the store's file system"
+                f"{link.name}: cannot link the file into the store snapshot without /proc; set "
+                "--work-dir to a directory on the store's file system"
             ) from None
         raise
 
 
 def unknown_files(db_dir: Path, known: Collection[int]) -> tuple[Path, ...]:
-    """The SST files in a store whose numbers are not `known`."""
+    """Return the paths of the store's SST files whose numbers are not in `known`."""
     return tuple(
         db_dir / name
         for name in sorted(os.listdir(db_dir))
@@ -116,7 +123,7 @@ def unknown_files(db_dir: Path, known: Collection[int]) -> tuple[Path, ...]:
 
 
 def is_open(db_dir: Path) -> bool:
-    """Whether a process holds RocksDB's lock on the directory; only asks, takes no lock."""
+    """Return whether a process holds RocksDB's LOCK file, without taking the lock."""
     try:
         with os.fdopen(open_regular(db_dir / "LOCK"), "rb") as lock:
             query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
@@ -127,7 +134,10 @@ def is_open(db_dir: Path) -> bool:
 
 
 def pieces_of(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
-    """The first `size` bytes of an open file in pieces, decrypted, or encrypted, if with `key`."""
+    """Yield the first `size` bytes of an open file in chunks.
+
+    With `key`, apply its stream cipher, which decrypts ciphertext and encrypts plaintext.
+    """
     context = None if key is None else key.cipher.at(key.iv, 0)
     offset = 0
     while offset < size and (piece := os.pread(descriptor, min(_PIECE, size - offset), offset)):
@@ -136,9 +146,10 @@ def pieces_of(descriptor: int, size: int, key: FileKey | None = None) -> Iterato
 
 
 def allow_descriptors(count: int, source: Path, what: str) -> None:
-    """Raise the soft limit of open files as far as `count` of them, `what` of `source`, need it.
+    """Raise the soft limit on open files so that `count` more files fit, with a reserve.
 
-    Some are spared for all else. Raises SourceError where the hard limit is too low.
+    `what` describes the files of `source` in errors. Raise SourceError if the hard limit is too
+    low.
     """
     needed = count + _SPARE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -146,7 +157,7 @@ def allow_descriptors(count: int, source: Path, what: str) -> None:
         return
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise SourceError(
-            f"{source}: {count} {what} have to be kept open, and only {hard} files may be; "
+            f"{source}: {count} {what} must be kept open, but the limit on open files is {hard}; "
             f"raise the limit (ulimit -n {needed}) and try again"
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))

@@ -1,4 +1,4 @@
-"""How far a raft log is to be applied."""
+"""Define the choices for how much of the Raft log is applied."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class RaftLogMode(str, Enum):
-    """What is known to be committed, all there is, or nothing at all."""
+    """Which Raft log entries to apply: those known to be committed, all, or none."""
 
     COMMITTED = "committed"
     ALL = "all"

@@ -1,14 +1,15 @@
-"""Opens the files of a view's folder, be they plain or encrypted at rest.
+"""Open the files of a store snapshot, decrypting those that are encrypted at rest.
 
-    view/db/
-      000014.sst        link to a file of the store, as it is
-      000031.sst        a file of the view's own, encrypted with a key of the view's own
-      MANIFEST-000005   a copy, encrypted as in the store, or with the view's own key
-      KEYS              link to memory (memfd): what each of the files above is encrypted with
-      ADDED             the IVs of files that another process added, until they are in KEYS
+    snapshot/db/
+      000014.sst        link to an unchanged file of the store
+      000031.sst        a file created for the snapshot, encrypted with the snapshot's own key
+      MANIFEST-000005   a copy, encrypted as in the store or with the snapshot's own key
+      KEYS              link to a memfd with the key and IV of each file above
+      ADDED             IVs of files added by another process that are not yet in KEYS
 
-Only the folder of an encrypted store has KEYS (`atrest.view_keys`). It is in the memory of the
-process that made the view, is read by its workers through /proc, and is gone with that process.
+Only a snapshot of an encrypted store has KEYS (`bkctl.store.encryption.snapshot_keys`). KEYS is in
+the memory of the process that created the snapshot. Workers read it through /proc, and it
+disappears with that process.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ if TYPE_CHECKING:
 
 KEYS = "KEYS"
 OWN = "OWN"
-"""The name in KEYS under which is the key that new files of the view are encrypted with."""
+"""The entry in KEYS for the key that encrypts the snapshot's new files."""
 _ADDED = "ADDED"
 
 
 def own_manifest(db_dir: Path) -> Path:
-    """The MANIFEST of a view; raises OSError where the view is gone."""
+    """Return the path of a store snapshot's MANIFEST; raise OSError if the snapshot is gone."""
     return db_dir / (db_dir / "CURRENT").read_text().strip()
 
 
 def open_plain(path: Path, key: FileKey | None) -> FileReader:
-    """Open a file that is encrypted with `key`, or, where that is None, plain; StorageError."""
+    """Open a file for reading, decrypting with `key` if given; raise StorageError on failure."""
     if key is None:
         return FileReader(path)
     from bkctl.store.encryption.decrypted import DecryptedFile
@@ -43,18 +44,18 @@ def open_plain(path: Path, key: FileKey | None) -> FileReader:
 
 
 def is_encrypted_view(db_dir: Path) -> bool:
-    """Whether a view is of an encrypted store, and so not to be opened with RocksDB."""
+    """Return whether a store snapshot is encrypted, in which case RocksDB cannot open it."""
     return (db_dir / KEYS).is_symlink()
 
 
 def note_added(db_dir: Path, ivs: Mapping[str, bytes]) -> None:
-    """Tell the process that made a view of files that were added to it, with its own key."""
+    """Record the IVs of files added to a store snapshot, for the process that owns it."""
     lines = (f"{name} {iv.hex()}\n" for name, iv in ivs.items())
     (db_dir / _ADDED).write_text("".join(lines))
 
 
 def take_added(db_dir: Path) -> dict[str, bytes]:
-    """What `note_added` told: IVs by name; once."""
+    """Return the IVs recorded by `note_added`, by file name, and delete the record."""
     path = db_dir / _ADDED
     if not path.exists():
         return {}
@@ -64,10 +65,10 @@ def take_added(db_dir: Path) -> dict[str, bytes]:
 
 
 class ViewFiles:
-    """The files of one view's folder; `keys` are those of encrypted ones."""
+    """Opens the files of one store snapshot; `keys` maps encrypted files' names to their keys."""
 
     def __init__(self, db_dir: Path) -> None:
-        """Raises OSError where the view is gone."""
+        """Load the snapshot's file keys, if any; raise OSError if the snapshot is gone."""
         self._db_dir = db_dir
         self.keys: dict[str, FileKey] = {}
         if is_encrypted_view(db_dir):
@@ -76,5 +77,5 @@ class ViewFiles:
             self.keys = decode_keys((db_dir / KEYS).read_bytes())
 
     def open(self, name: str) -> FileReader:
-        """Open a file to read its plain bytes; StorageError if that fails."""
+        """Open a file to read its decrypted contents; raise StorageError on failure."""
         return open_plain(self._db_dir / name, self.keys.get(name))

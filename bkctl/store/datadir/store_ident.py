@@ -1,6 +1,6 @@
-"""A store's own identity: the StoreIdent record.
+"""Parse the StoreIdent record, which holds a store's cluster ID, store ID and API version.
 
-key 01 01 in `default`: protobuf StoreIdent (bkctl/codec/proto/raft_serverpb.proto)
+It is a protobuf message (bkctl/codec/proto/raft_serverpb.proto) at key 01 01 in the default CF.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ API_NAMES = {API_V1: "V1", API_V1TTL: "V1TTL", API_V2: "V2"}
 
 
 class StoreIdent(Struct, frozen=True):
-    """Which store of which cluster this is, and how its raw keys and values are laid out."""
+    """A store's cluster ID, store ID and API version, which determines the RawKV encoding."""
 
     cluster_id: int = 0
     store_id: int = 0
@@ -27,42 +27,44 @@ class StoreIdent(Struct, frozen=True):
 
 
 def expired_by(ts: int, api_version: int) -> int | None:
-    """The unix second of a TSO, by which raw pairs may have expired; None where they cannot."""
+    """Return `ts` in Unix seconds, for RawKV TTL checks; None for API V1, which has no TTL."""
     return None if api_version == API_V1 else physical_ms(ts) // 1000
 
 
 def has_plain_keys(is_raw: bool, api_version: int) -> bool:
-    """Whether keys are stored as they are, as raw ones are before API V2, or memcomparable."""
+    """Return whether keys are stored unencoded (RawKV before API V2) instead of memcomparable."""
     return is_raw and api_version != API_V2
 
 
 def raw_window(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
-    """What of a window of raw user keys API V2 has raw pairs in; UsageError for nothing.
+    """Clip a key range to API V2's RawKV keys; raise UsageError if the result is empty.
 
-    They begin with `r`, and three bytes of their keyspace.
+    These keys start with `r`, followed by a three-byte keyspace ID.
     """
     end = min(end_key or _RAW_END, _RAW_END)
     start = max(start_key, _RAW_START)
     if start >= end:
         raise UsageError(
-            "the keys of API V2's raw pairs begin with r (72), and none of those asked for does; "
-            "give such keys, or --keyspace"
+            "the requested key range contains no API V2 RawKV keys, which start with r (hex 72); "
+            "specify keys with that prefix, or use --keyspace"
         )
     return start, end
 
 
 def parse_store_ident(value: bytes, source: Path) -> StoreIdent:
-    """Read the record's value; raises CorruptionError naming `source` for anything else."""
-    # Most who want to know of API versions read no store.
+    """Parse a StoreIdent value; raise CorruptionError, naming `source`, if it is invalid."""
+    # Imported late: most users of this module need only the API version constants.
     from bkctl.codec.proto import raft_serverpb_pb2
     from bkctl.codec.proto.strict import parse
 
     try:
         ident = parse(raft_serverpb_pb2.StoreIdent, value)
     except CorruptionError as e:
-        raise CorruptionError(f"{source}: the store's identity record is damaged ({e})") from None
+        raise CorruptionError(
+            f"{source}: the store's identity record (StoreIdent) is corrupt ({e})"
+        ) from None
     if ident.api_version not in API_NAMES:
         raise CorruptionError(
-            f"{source}: unknown API version {ident.api_version} in the store's identity"
+            f"{source}: unknown API version {ident.api_version} in the store's identity record"
         )
     return StoreIdent(ident.cluster_id, ident.store_id, ident.api_version)

@@ -1,8 +1,8 @@
-"""What TiKV was last started with, as far as reading its store depends on it: `last_tikv.toml`.
+"""Read the settings that affect how a store is read from TiKV's `last_tikv.toml`.
 
-TiKV writes the file into its data directory at each start. Under API V1, the store's own record
-does not tell whether values end in an expiry; `storage.enable-ttl` does. Of an encrypted store,
-`security.encryption` tells where its master key is, and where the one before it.
+TiKV writes this file to its data directory at each start. Under API V1, only `storage.enable-ttl`
+shows whether values end with an expiry time; the StoreIdent record does not. For an encrypted
+store, `security.encryption` locates the current and the previous master key.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _MAX_BYTES = 4 << 20
 
 
 class TikvConfig(Struct, frozen=True):
-    """The settings of the file `path` that matter here.
+    """The settings that bkctl uses from the TiKV configuration file `path`.
 
-    `data_dir` is where TiKV saw its data directory. `master_keys` are the files of master keys, the
-    current before the previous; `kms_vendor` and `kms_key` name one that a KMS keeps.
+    `data_dir` is the data directory as TiKV saw it. `master_keys` are the master key files, the
+    current one first. `kms_vendor` and `kms_key` identify a master key held in a KMS.
     """
 
     path: Path
@@ -38,9 +38,9 @@ class TikvConfig(Struct, frozen=True):
 
 
 def read_tikv_config(db_dir: Path) -> TikvConfig | None:
-    """Read the file beside, or in, a database directory; None where there is none.
+    """Read `last_tikv.toml` from `db_dir` or its parent; return None if neither has it.
 
-    Raises SourceError for one that cannot be read.
+    Raise SourceError if the file cannot be read.
     """
     for folder in (db_dir.parent, db_dir):
         path = folder / NAME
@@ -54,11 +54,13 @@ def _parse(path: Path) -> TikvConfig:
         text = read_small(path, _MAX_BYTES).decode()
         document = toml_text.loads(text)
     except OSError as e:
-        raise SourceError(f"{path}: cannot be read ({reason_of(e)})") from None
+        raise SourceError(
+            f"{path}: the TiKV configuration cannot be read ({reason_of(e)})"
+        ) from None
     except (ValueError, RecursionError):
         raise SourceError(
-            f"{path}: no readable TOML; move it away, and say --api-version if the store is raw, "
-            "--master-key if it is encrypted"
+            f"{path}: the TiKV configuration is not valid TOML; move the file away, and specify "
+            "--api-version for a RawKV store and --master-key for an encrypted store"
         ) from None
     storage = _table(document, "storage")
     encryption = _table(_table(document, "security"), "encryption")

@@ -1,4 +1,4 @@
-"""Opens a pinned view with RocksDB and reads it; no scan here can end early without an error."""
+"""Read a store snapshot with RocksDB; a scan never ends early without raising an error."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bkctl.store.scan.rocksdb_scan import RecordScan, Scan
 from bkctl.store.titan.manifest import FOLDER
 
 if TYPE_CHECKING:
-    # Imported where columns are wanted: they bring numpy, which a look at a store does not need.
+    # Imported only for batch scans: they load NumPy, which inspecting a store does not need.
     from bkctl.sst.read.key_expansion import Suffixes
     from bkctl.store.scan.batch_scan import ColumnScan, Ways
     from bkctl.store.scan.excluded_keys import HiddenKeys
@@ -27,18 +27,18 @@ _IN_MEMORY = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-m
 
 
 class Database:
-    """A view opened read-only; `source` replaces the private folder's name in messages."""
+    """A store snapshot opened read-only; messages show `source` instead of the snapshot's path."""
 
     _readahead = READAHEAD
     hidden: HiddenKeys | None = None
-    """Keys of which scans that begin from then on show no records."""
+    """Keys that are excluded from all scans started after this is set."""
     reused_codec = ""
-    """Blocks compressed with that, by RocksDB's name, come as stored beside the records in them."""
+    """RocksDB's name of the codec whose compressed blocks scans return with their records."""
 
     def __init__(self, db_dir: Path, source: Path, levels: int | None = None) -> None:
-        """Open `db_dir`; raises CorruptionError where RocksDB finds damage.
+        """Open `db_dir`; raise CorruptionError if RocksDB finds corruption.
 
-        A store of more than the usual number of levels can be opened only with that number.
+        Pass `levels` if the store has more than the default number of levels.
         """
         self._db_dir, self._source = db_dir, source
         try:
@@ -57,7 +57,7 @@ class Database:
         self._blobs: Blobs | None = None
 
     def close(self) -> None:
-        """Close the handle; iterators must be gone."""
+        """Close the database; all iterators must have been released."""
         if self._tables is not None:
             self._tables.close()
         if self._blobs is not None:
@@ -67,15 +67,15 @@ class Database:
 
     @property
     def last_sequence(self) -> int:
-        """The sequence number of the newest record the view shows."""
+        """The sequence number of the newest record in the snapshot."""
         return self._db.latest_sequence_number()
 
     def require(self, *families: str) -> None:
-        """Raise SourceError, by name, for a column family that the store does not have."""
+        """Raise SourceError if the store is missing any of these column families."""
         require_families(self._source, self.families, families)
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """The value of one key, or None."""
+        """Return the value of `key` in a column family, or None if the key does not exist."""
         try:
             value = self._family(family).get(key)
         except Exception as e:  # rocksdict raises nothing narrower
@@ -83,7 +83,7 @@ class Database:
         return value if isinstance(value, bytes) else None
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
-        """The last key of `[lower, upper)` in a family, or None."""
+        """Return the last key of a column family in `[lower, upper)`, or None."""
         options = ReadOptions()
         options.set_total_order_seek(True)
         options.set_iterate_upper_bound(upper)
@@ -97,7 +97,9 @@ class Database:
         return key if isinstance(key, bytes) and key >= lower else None
 
     def has(self, family: str, key: bytes) -> bool:
-        """Whether a family shows a key, be its value in a blob file."""
+        """Return whether `key` exists in a column family, even if its value is in a Titan blob
+        file.
+        """
         if family != BLOB_FAMILY or not self._blob_files().are_there:
             return self.get(family, key) is not None
         return self.scan_columns(family, key, key + b"\0").take_stored() is not None
@@ -105,7 +107,7 @@ class Database:
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        """Read `[lower, upper)` of a family, in key order."""
+        """Return a scan of the records of a column family in `[lower, upper)`, in key order."""
         scan = self._rocksdb_scan(family, lower, upper, readahead)
         if (hidden := self._hidden_in(family)) is None:
             return scan
@@ -116,9 +118,9 @@ class Database:
     def scan_columns(
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
-        """Read `[lower, upper)` of a family, in key order, as columns.
+        """Return a scan of a column family in `[lower, upper)` that yields record batches.
 
-        Records without any of `suffixes` may be left out.
+        Batches are in key order. Records whose key has none of `suffixes` may be omitted.
         """
         from bkctl.store.scan.batch_scan import ColumnScan
 
@@ -146,9 +148,10 @@ class Database:
         return self._blobs
 
     def tables(self, family: str) -> Tables:
-        """The view's SST files, if they hold all there is of a family; else UnreadableError.
+        """Return the snapshot's SST files, for reading a column family without RocksDB.
 
-        They must be those that RocksDB has open, and nothing may be in memory beside them.
+        Raise UnreadableError if they differ from the files that RocksDB has open, or if the column
+        family has records in a memtable.
         """
         from bkctl.store.scan.decoded_blocks import UnreadableError
         from bkctl.store.scan.table_cache import Tables
@@ -160,7 +163,10 @@ class Database:
         handle = self._family(family)
         in_memory = map(handle.property_int_value, _IN_MEMORY)
         if not self._same_tables or any(count != 0 for count in in_memory):
-            raise UnreadableError(f"{self._source}: not all of {family} is in known SST files")
+            raise UnreadableError(
+                f"{self._source}: cannot read column family {family} directly: some of its "
+                "records are not in known SST files"
+            )
         return self._tables
 
     def _has_same_tables(self, tables: Tables) -> bool:
@@ -171,7 +177,9 @@ class Database:
         )
 
     def error(self, error: Exception) -> BkctlError:
-        """Say RocksDB's error in one line, with the store's own file names."""
+        """Convert a RocksDB exception to a one-line bkctl error that shows the
+        store's own paths.
+        """
         text = " ".join(str(error).split())
         if "No space left" in text or "Disk quota" in text:
             return StorageError(
@@ -179,7 +187,7 @@ class Database:
                 "set TMPDIR or --work-dir to a directory with space"
             )
         if lack := lack_in(text):
-            return StorageError(f"{self._source}: cannot be read: {lack}")
+            return StorageError(f"{self._source}: the store cannot be read: {lack}")
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):
             text = text.removeprefix("Corruption: ")

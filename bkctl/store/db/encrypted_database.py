@@ -1,9 +1,9 @@
-"""Reads a view of an encrypted store, which RocksDB cannot open, by bkctl's own readers.
+"""Read a snapshot of an encrypted store, which RocksDB cannot open, with bkctl's own readers.
 
-Each block is decrypted in memory as it is read, and its checksum verified. For a plain store
-RocksDB has the last word on what is damaged or unknown. Here damage is an error as it is found;
-what the readers do not know, such as range deletions, is read by RocksDB out of copies in memory
-(`memory_scan`).
+Each block is decrypted in memory and its checksum verified. For an unencrypted store, RocksDB makes
+the final decision on corrupt or unsupported data. Here, corruption is an error immediately, and
+unsupported features such as range deletions are read by RocksDB from decrypted copies in memory
+(`encrypted_fallback_scan`).
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _SINGLE_FILE = ".sst: "
 
 
 class EncryptedDatabase(Database):
-    """A view whose files are encrypted; see Database. There is no RocksDB in it."""
+    """A Database for an encrypted store snapshot, which reads the SST files without RocksDB."""
 
     def __init__(self, db_dir: Path, source: Path, tables: Tables | None = None) -> None:
-        """Open `db_dir`, or what `tables` are of it; raises CorruptionError for damage."""
+        """Open `db_dir`, using only `tables` if given; raise CorruptionError if it is corrupt."""
         self._db_dir, self._source = db_dir, source
         self._blobs: Blobs | None = None
         self._scans: WeakSet[MemoryScan] = WeakSet()
@@ -42,8 +42,8 @@ class EncryptedDatabase(Database):
         newest = max((file.largest_sequence for file in state.live_files), default=0)
         if newest > state.last_sequence:
             raise CorruptionError(
-                f"{source}: has records of sequence number {newest}, but its MANIFEST ends at "
-                f"{state.last_sequence}"
+                f"{source}: the store is inconsistent: its SST files have records with sequence "
+                f"number {newest}, but its MANIFEST ends at {state.last_sequence}"
             )
 
     def close(self) -> None:
@@ -67,11 +67,11 @@ class EncryptedDatabase(Database):
             scan.close()
             return records[0][1] if records else None
         except (BkctlError, OSError) as e:
-            raise self._refusal(e) from None
+            raise self._store_error(e) from None
         return None if found is None else self._blob_files().resolve(*found)[0]
 
     def last_key(self, family: str, lower: bytes, upper: bytes) -> bytes | None:
-        """Reads the whole range."""
+        """Return the last key in `[lower, upper)`, or None; this scans the entire range."""
         last, columns = None, self.scan_columns(family, lower, upper)
         while (read := columns.take()) is not None:
             last = read[0][len(read[0]) - 1]
@@ -89,12 +89,12 @@ class EncryptedDatabase(Database):
         return ColumnScan(family, lower, upper, self._ways(family, upper), suffixes, hidden)
 
     def _ways(self, family: str, upper: bytes) -> Ways:
-        def go_on(start: bytes, why: BkctlError | OSError) -> RecordScan:
+        def fall_back(start: bytes, why: BkctlError | OSError) -> RecordScan:
             if isinstance(why, UnreadableError):
                 return self._in_memory(family, start, upper)
-            raise self._refusal(why) from None
+            raise self._store_error(why) from None
 
-        return Ways(lambda: self.tables(family), go_on, self._blob_files(), self.reused_codec)
+        return Ways(lambda: self.tables(family), fall_back, self._blob_files(), self.reused_codec)
 
     def _blob_files(self) -> Blobs:
         if self._blobs is None:
@@ -115,19 +115,21 @@ class EncryptedDatabase(Database):
         self._scans.add(scan)
         return scan
 
-    def _refusal(self, error: Exception) -> BkctlError:
-        """The error of a reader, with the store's name and, where it helps, advice."""
+    def _store_error(self, error: Exception) -> BkctlError:
+        """Convert a reader's exception to a bkctl error that names the store."""
         if isinstance(error, CorruptionError):
             text = str(error)
             return CorruptionError(f"{self._source}{'/' if _SINGLE_FILE in text else ': '}{text}")
         if isinstance(error, OSError):
-            return StorageError(f"{self._source}: cannot be read ({error.strerror or error})")
+            return StorageError(
+                f"{self._source}: the store cannot be read ({error.strerror or error})"
+            )
         assert isinstance(error, BkctlError)
         return error
 
 
 class _ColumnRecords:
-    """Records one by one out of a scan of columns."""
+    """Adapts a batch scan to the RecordScan interface, which returns individual records."""
 
     def __init__(self, columns: ColumnScan) -> None:
         self._columns = columns

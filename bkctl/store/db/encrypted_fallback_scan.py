@@ -1,11 +1,11 @@
-"""Has RocksDB read records of an encrypted view that bkctl's own readers do not take.
+"""Use RocksDB to read encrypted data that bkctl's own readers do not support.
 
-    bkctl-memory-…/       in memory, gone when the scan is through with it
-      000014.sst          files that reach into a part of the scan's range, decrypted
-      MANIFEST-000005 CURRENT   the view's, without all other files
+    bkctl-memory-…/             on a tmpfs, removed when the scan has read it
+      000014.sst                decrypted files that overlap one subrange of the scan
+      MANIFEST-000005 CURRENT   the snapshot's, with all other files removed
 
-That is rare: TiKV makes range deletions only if it is told to (`raftstore.use-delete-range`). A
-part is as much of the range as files of some 64 MiB reach into, or what one key needs.
+This is rare: TiKV writes range deletions only if `raftstore.use-delete-range` is set. Each subrange
+overlaps about 64 MiB of files, or more if a single key requires it.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ _CHUNK = 1 << 20
 
 
 class MemoryScan:
-    """The records of `[lower, upper)` of a family; see RecordScan."""
+    """A RecordScan of `[lower, upper)` that has RocksDB read decrypted copies of the SST files."""
 
     def __init__(
         self, tables: Tables, source: Path, family: str, lower: bytes, upper: bytes
     ) -> None:
-        """Nothing but the MANIFEST of the view, whose files `tables` are, is read before `take`.
+        """Prepare the scan; only the snapshot's MANIFEST is read before the first `take`.
 
-        `take` raises CorruptionError where RocksDB finds damage, StorageError where there is no
-        memory for the files.
+        `take` raises CorruptionError if RocksDB finds corruption, and StorageError if the decrypted
+        files do not fit in memory.
         """
         self._tables, self._source = tables, source
         self._family, self._next, self._upper = family, lower, upper
@@ -72,7 +72,7 @@ class MemoryScan:
             self._next = max(self._next, key)
 
     def close(self) -> None:
-        """Let the part go that is open; a later `take` goes on behind it."""
+        """Release the current subrange; a later `take` continues with the next one."""
         self._scan = None
         if self._database is not None:
             self._database.close()
@@ -82,13 +82,13 @@ class MemoryScan:
             self._folder = None
 
     def _open_part(self) -> bool:
-        """Open the next part; False where the range is at its end."""
+        """Decrypt and open the next subrange; return False at the end of the range."""
         if self._next >= self._upper:
             return False
         start, self._next, files = self._next, *self._part(self._next)
         try:
             needed = sum(file.size for file in files) + _SPARE
-            # Beside the view, if that is in memory.
+            # Prefer the snapshot's parent directory, if it is on a tmpfs.
             self._folder = memory_folder(self._tables.db_dir.parents[1], needed)
             # A scan may be dropped before its end.
             weakref.finalize(self, self._folder.close)
@@ -102,7 +102,7 @@ class MemoryScan:
         return True
 
     def _part(self, start: bytes) -> tuple[bytes, list[LiveFile]]:
-        """Where the part that begins at `start` ends, and the files that reach into it."""
+        """Return the end of the subrange that starts at `start`, and the files that overlap it."""
         left = [
             file
             for file in self._files
@@ -110,13 +110,13 @@ class MemoryScan:
         ]
         size = count = 0
         end = self._upper
-        for behind in sorted({file.largest_key + b"\0" for file in left} | {self._upper}):
-            while count < len(left) and left[count].smallest_key < behind:
+        for boundary in sorted({file.largest_key + b"\0" for file in left} | {self._upper}):
+            while count < len(left) and left[count].smallest_key < boundary:
                 size += left[count].size
                 count += 1
             if size > _PART_BYTES and end != self._upper:
                 break
-            end = min(behind, self._upper)
+            end = min(boundary, self._upper)
             if end == self._upper:
                 break
         return end, [file for file in left if file.smallest_key < end]

@@ -1,4 +1,4 @@
-"""Opens a pinned view by whoever can read it: RocksDB, or bkctl alone if it is encrypted."""
+"""Open a store snapshot with RocksDB, or with bkctl's own readers if it is encrypted."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
 
 def open_database(db_dir: Path, source: Path) -> Database:
-    """Open a view; `source` is the store's own directory, for messages.
+    """Open the store snapshot in `db_dir`; `source` is the store's path, shown in messages.
 
-    Raises CorruptionError where it is damaged.
+    Raise CorruptionError if the snapshot is corrupt.
     """
     if is_encrypted_view(db_dir):
         from bkctl.store.db.encrypted_database import EncryptedDatabase

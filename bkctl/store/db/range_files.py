@@ -1,11 +1,11 @@
-"""Which files hold a range's records: where they are the same at two times, so are the records.
+"""Fingerprint the SST files of a key range: if the files are unchanged, so are the records.
 
     files      |-a-----|  |-b------|-c--|       d has keys on both sides of the range, none in it
                  |-d-|            |-d-|
     range              |-------------|          b, c
 
-Files that only reach over a range do not count, so that it is not taken for changed whenever files
-of upper levels, which span many ranges, are written anew.
+Files that span the range but have no keys in it are ignored. Otherwise the range would appear
+changed whenever an upper-level file, which spans many ranges, is rewritten.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from bkctl.store.scan.decoded_blocks import UnreadableError, records
 from bkctl.store.scan.table_cache import SstTable
 
 SIZE = 16
-# Less is read as quickly as it is looked at.
+# A smaller range is as quick to read as to fingerprint.
 _WORTH_IT = 1 << 20
 _FEW_BLOCKS = 2
-# Of more, all count: to look into each would take as long as to read the range.
+# Above this number all files are included: checking each would take as long as reading the range.
 _MANY_FILES = 64
 
 
 def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
-    """A hash that tells the files that have records of `[lower, upper)` from any others.
+    """Return a hash that identifies the set of SST files with records in `[lower, upper)`.
 
-    Empty where the range is small, or where that cannot be told.
+    Return b"" if the range is small or the files cannot be determined.
     """
     if database.hidden is not None:
         return b""
@@ -43,7 +43,7 @@ def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> b
             reaching = [f for f in reaching if _has_records(tables.open(f), f, lower, upper)]
         identities = sorted(tables.open(file).identity for file in reaching)
     except (UnreadableError, CorruptionError, StorageError, OSError):
-        return b""  # whoever reads the records will say what is wrong
+        return b""  # the scan of the records will report the error
     return blake2b(b"".join(identities), digest_size=SIZE).digest()
 
 
@@ -57,7 +57,7 @@ def _has_records(table: SstTable, file: LiveFile, lower: bytes, upper: bytes) ->
         return True
     first, stop = table.blocks(lower, upper)
     if stop - first > _FEW_BLOCKS:
-        return True  # no key of one that lies between others is outside
+        return True  # all keys of the middle blocks are inside the range
     for number in range(first, stop):
         keys = records([table.read(number, number + 1, 1)]).keys
         found = bisect_left(range(len(keys)), lower, key=keys.__getitem__)

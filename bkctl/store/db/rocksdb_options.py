@@ -1,4 +1,4 @@
-"""The options that RocksDB opens views with."""
+"""Build the RocksDB options used to open store snapshots."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _BLOCK_CACHE = 8 << 20
 
 
 def rocksdb_options(levels: int | None = None) -> Options:
-    """How views are opened: little memory, however many files; `levels` if not the usual number."""
+    """Return options that bound memory for any number of files; `levels` sets the level count."""
     options = Options(raw_mode=True)
     if levels is not None:
         options.set_num_levels(levels)
@@ -19,7 +19,7 @@ def rocksdb_options(levels: int | None = None) -> Options:
     options.set_block_based_table_factory(table)
     # Bounded, so that memory does not grow with the number of files.
     options.set_max_open_files(_OPEN_FILES)
-    # Few are opened to begin with; each family would start sixteen threads for them.
+    # Few files are opened at the start, yet each column family would use sixteen threads for it.
     options.set_max_file_opening_threads(1)
     options.set_skip_stats_update_on_db_open(True)
     return options

@@ -1,7 +1,7 @@
-"""Reading an encrypted file as if it were plain.
+"""Read a file that is encrypted at rest, decrypting it transparently.
 
-A file's bytes are XORed with the cipher's stream in counter mode from its own IV on, whatever the
-offset (`bkctl.codec.cipher`): it keeps its length, and can be read from anywhere.
+The file is XORed with a counter-mode key stream that starts at the file's IV
+(`bkctl.codec.cipher`), so it keeps its length and can be read at any offset.
 """
 
 from __future__ import annotations
@@ -16,25 +16,27 @@ from bkctl.sst.format.file_reader import FileReader
 
 
 class FileKey(Struct, frozen=True):
-    """What a file is encrypted with; no representation shows the key."""
+    """The cipher and IV of an encrypted file; its repr never shows the key."""
 
     cipher: Cipher
     iv: bytes
 
     def __post_init__(self) -> None:
         if len(self.iv) != IV_SIZE:
-            raise CorruptionError(f"its IV has {len(self.iv)} bytes, not {IV_SIZE}")
+            raise CorruptionError(
+                f"the file's initialization vector (IV) has {len(self.iv)} bytes, not {IV_SIZE}"
+            )
 
     def crypt(self, data: bytes, offset: int) -> bytes:
-        """Decrypt, or encrypt, what stands at `offset` of the file."""
+        """Decrypt or encrypt `data`, which is located at `offset` in the file."""
         return self.cipher.at(self.iv, offset).update(data)
 
 
 class DecryptedFile(FileReader):
-    """The plain bytes of an encrypted file."""
+    """A FileReader that decrypts an encrypted file as it reads."""
 
     def __init__(self, path: Path, key: FileKey) -> None:
-        """Open `path`; StorageError if that fails."""
+        """Open `path`; raise StorageError on failure."""
         super().__init__(path)
         self._key = key
 

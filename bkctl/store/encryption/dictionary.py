@@ -1,10 +1,10 @@
-"""The two dictionaries of a store that is, or was, encrypted at rest, and its files by them.
+"""Look up the encryption keys of a store's files in TiKV's file and key dictionaries.
 
 data directory/
-  file.dict       how each file is encrypted   (`file_dict`)
-  key.dict        the data keys, encrypted        (`key_dict`, `master_key`)
-  last_tikv.toml  where the master key is
-  db/ raft-engine/   the files
+  file.dict          how each file is encrypted   (`file_dict`)
+  key.dict           the encrypted data keys      (`key_dict`, `master_key`)
+  last_tikv.toml     the location of the master key
+  db/ raft-engine/   the encrypted files
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _ATTEMPTS = 20
 
 
 class AtRestPlace(Struct, frozen=True):
-    """Where the dictionaries are, the RocksDB, and the file of the master key if one was given."""
+    """The paths of the dictionaries' directory, the RocksDB, and the master key file if given."""
 
     folder: Path
     db_dir: Path
@@ -39,12 +39,13 @@ class AtRestPlace(Struct, frozen=True):
 
 
 class AtRest:
-    """Which files of a store are encrypted, and with what; `folder` holds the dictionaries."""
+    """Finds the encryption key of each file of a store, using the dictionaries in `folder`."""
 
     def __init__(self, folder: Path, db_dir: Path, master_key: Path | None, warn: Warn) -> None:
-        """Read `file.dict`; `master_key` is the file of the key, None for the one TiKV names.
+        """Read `file.dict`; if `master_key` is None, use the key file in TiKV's configuration.
 
-        `warn` is told of a key file that is not safe. Raises CorruptionError, SourceError.
+        `warn` is called if a key file has unsafe permissions. Raise CorruptionError or SourceError
+        if the dictionary cannot be read.
         """
         self.place = AtRestPlace(folder, db_dir, master_key)
         config = read_tikv_config(db_dir)
@@ -56,23 +57,26 @@ class AtRest:
         self.encrypts = any(True for _ in self._files.encrypted_names())
 
     def close(self) -> None:
-        """Let the dictionary go; may be called twice."""
+        """Close the file dictionary; safe to call twice."""
         self._files.close()
 
     @property
     def path(self) -> Path:
-        """The dictionary of files, for messages."""
+        """The path of `file.dict`, for messages."""
         return self._files.path
 
     def refresh(self) -> None:
-        """See what a running TiKV has changed; raises CorruptionError, SourceError."""
+        """Load the changes that a running TiKV has made to `file.dict`.
+
+        Raise CorruptionError or SourceError if it cannot be read.
+        """
         self._files.refresh()
 
     def key_of(self, path: Path) -> FileKey | None:
-        """What the file was encrypted with at the last `refresh`; None where it is plain.
+        """Return the file's key as of the last `refresh`, or None if the file is not encrypted.
 
-        Raises SourceError for a method that is not known, and for what opens no dictionary of
-        keys (a wrong master key, none, one in a KMS), CorruptionError.
+        Raise SourceError if the encryption method is unknown or the master key is wrong, missing or
+        held in a KMS. Raise CorruptionError if a dictionary is corrupt.
         """
         info = self._info(path)
         if info is None or info.method == encryptionpb_pb2.PLAINTEXT:
@@ -81,12 +85,12 @@ class AtRest:
         try:
             return FileKey(cipher, info.iv)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.path}: entry of {path}: {e}") from None
+            raise CorruptionError(f"{self.path}: invalid entry of {path}: {e}") from None
 
     def open(self, path: Path) -> FileReader:
-        """Open any file of the store to read its plain bytes, be the store running or not.
+        """Open a file of a running or stopped store to read its decrypted contents.
 
-        Raises StorageError where it cannot be opened, and as `key_of`.
+        Raise StorageError if it cannot be opened, and the errors of `key_of`.
         """
         for _ in range(_ATTEMPTS):
             self.refresh()
@@ -98,19 +102,21 @@ class AtRest:
             except BaseException:
                 reader.close()
                 raise
-            # Its entry goes after the file itself, which is open by now.
+            # TiKV removes the entry only after the file, which is already open here.
             if after in (before, None):
                 return reader
             reader.close()
-        raise SourceError(f"{path}: changed again and again while it was opened; try again")
+        raise SourceError(
+            f"{path}: cannot open the file: its encryption key kept changing; try again"
+        )
 
     def read_small(self, path: Path, limit: int) -> bytes:
-        """The plain bytes of a file of at most `limit` bytes.
+        """Return the decrypted contents of a file of at most `limit` bytes.
 
-        Raises OSError as `bkctl.process.files.small`, and as `key_of`.
+        Raise OSError if it cannot be read or is too large, and the errors of `key_of`.
         """
         self.refresh()
-        key = self.key_of(path)  # an entry comes before its file
+        key = self.key_of(path)  # TiKV adds the entry before it creates the file
         content = read_small(path, limit)
         return content if key is None else key.crypt(content, 0)
 
@@ -122,36 +128,36 @@ class AtRest:
         return None
 
 
-# Finds a store's files in its dictionary, which has them by their paths as TiKV saw them.
+# The dictionary lists files by their paths as TiKV saw them, which may differ from the local paths.
 #
 #     in the dictionary      /var/lib/tikv/db/000012.sst      or db/000012.sst
 #     on this machine        /mnt/copy/tikv/db/000012.sst     the directory was moved, or mounted
 #
-# A file counts as that of the very same path if there is one. Otherwise its path in the data
-# directory is what tells: `db/000012.sst` belongs to the one `…/db` of which the dictionary has
-# files. A file elsewhere (logs in a directory of their own) is told by its name.
+# An entry with the identical path is preferred. Otherwise the path relative to the data directory
+# is used: `db/000012.sst` is looked up under the only `…/db` that has entries in the dictionary.
+# A file outside the data directory (such as a WAL in its own directory) is matched by file name.
 
 _DB_FOLDER = "db"
 
 
 class PathFinder:
-    """Finds paths among those of a dictionary."""
+    """Maps the local path of a store's file to its path in TiKV's file dictionary."""
 
     def __init__(self, data_dir: Path, db_dir: Path, told_data_dir: str) -> None:
-        """`db_dir` is the RocksDB in `data_dir`; `told_data_dir` where TiKV says that this was.
+        """Take the local data and RocksDB directories, and TiKV's configured data directory.
 
-        They are the same where somebody put the dictionary beside the RocksDB's own files.
+        `data_dir` equals `db_dir` if the dictionaries were copied into the RocksDB directory.
         """
         self._data_dir = os.path.realpath(data_dir)
         self._db_dir = os.path.realpath(db_dir)
-        self._told = told_data_dir
+        self._configured_data_dir = told_data_dir
         self._roots: dict[str, str] = {}
         self._real_folders: dict[Path, str] = {}
 
     def find(self, path: Path, names: Iterable[str]) -> list[str]:
-        """The paths under which a dictionary of `names` may have the file, the likeliest first.
+        """Return the paths under which the dictionary `names` may list `path`, likeliest first.
 
-        Raises SourceError where that is ambiguous.
+        Raise SourceError if the match is ambiguous.
         """
         folder = path.parent
         if folder not in self._real_folders:
@@ -168,14 +174,15 @@ class PathFinder:
             return [real]
         if len(alike) > 1:
             raise SourceError(
-                f"{path}: file.dict knows {len(alike)} files of that name, like {alike[0]} and "
-                f"{alike[1]}; put it where TiKV had it"
+                f"{path}: cannot determine the file's encryption key: file.dict lists "
+                f"{len(alike)} files of that name, such as {alike[0]} and {alike[1]}; move the "
+                "file to the path that TiKV used"
             )
         return [real, *alike]
 
     def _inside(self, real: str) -> str | None:
-        """The path within the data directory as TiKV saw it; None for a file elsewhere."""
-        # First: the folder may be a link, or be the data directory itself.
+        """Return the path relative to TiKV's data directory, or None for a file outside it."""
+        # Checked first: the RocksDB directory may be a symlink, or the data directory itself.
         if real.startswith(f"{self._db_dir}/"):
             at = os.path.relpath(self._db_dir, self._data_dir)
             folder = _DB_FOLDER if at == "." or at.startswith("..") else at
@@ -185,11 +192,13 @@ class PathFinder:
         return None
 
     def _find_root(self, folder: str, names: Iterable[str]) -> str | None:
-        """What comes before the data directory's `folder` in names; None where no name has it."""
+        """Return the path prefix that precedes `folder` in `names`, or None if no name has
+        `folder`.
+        """
         if folder not in self._roots:
             inside = re.compile(f"(|.*/){re.escape(folder)}/[^/]+", re.DOTALL)
             roots = {match.group(1) for name in names if (match := inside.fullmatch(name))}
-            for likely in (self._data_dir, self._told):
+            for likely in (self._data_dir, self._configured_data_dir):
                 if f"{likely}/" in roots:
                     roots = {f"{likely}/"}
             if not roots:
@@ -197,8 +206,9 @@ class PathFinder:
             if len(roots) > 1:
                 first, second = (root.removesuffix("/") or root for root in sorted(roots)[:2])
                 raise SourceError(
-                    f"{self._data_dir}: file.dict knows a {folder} of several data directories "
-                    f"({first}, {second}); put the directory where TiKV had it"
+                    f"{self._data_dir}: cannot match files to their encryption keys: file.dict "
+                    f"lists {folder}/ under several data directories ({first}, {second}); move "
+                    "the data directory to the path that TiKV used"
                 )
             self._roots[folder] = roots.pop()
         return self._roots[folder]

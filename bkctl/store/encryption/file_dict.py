@@ -1,4 +1,4 @@
-"""Reads `file.dict`: which files of a store are encrypted, by their paths as TiKV saw them.
+"""Read `file.dict`, which records how each file is encrypted, by its path as TiKV saw it.
 
     version 1   header | EncryptedContent that is not encrypted: a FileDictionary
     version 2   header | FileDictionary | record | record …
@@ -6,10 +6,10 @@
     record      crc32 of what follows the 9 bytes (4, BE) | name's length (2, BE)
                 | info's length (2, BE) | 1 insert, 2 remove | name | FileInfo (insert only)
 
-TiKV appends a record before it makes a file and after it removed one, and replaces the file by a
-new one now and then (`envelope` shows the header). A record that is cut off at the very end, or
-whose checksum is wrong there, was being written when TiKV or the machine died, and does not count;
-any other damage is an error. The same is so for TiKV itself.
+TiKV appends a record before it creates a file and after it removes one, and occasionally rewrites
+the dictionary (see `envelope` for the header). A final record that is truncated or has a wrong
+checksum was being written during a crash, and is ignored. Any other corruption is an error. TiKV
+applies the same rules.
 
 Source: TiKV's components/encryption, file_dict_file.rs.
 """
@@ -33,31 +33,31 @@ FILE_DICT = "file.dict"
 _RECORD_HEADER = 9
 _INSERT, _REMOVE = 1, 2
 _CHUNK = 1 << 20
-# About a hundred bytes a file, and as much a record, of which TiKV lets a million removals be.
+# Each file and each record takes about 100 bytes; TiKV allows a million removal records.
 _MAX_BYTES, _MAX_CONTENT = 2 << 30, 256 << 20
 
 
 class FileDictionary:
-    """A file dictionary as it was at the last `refresh`; a running TiKV goes on changing it."""
+    """The contents of `file.dict` as of the last `refresh`; a running TiKV keeps changing it."""
 
     def __init__(self, path: Path, master_keys: MasterKeys) -> None:
-        """Nothing is read before the first `refresh`."""
+        """Store the arguments; the file is not read until the first `refresh`."""
         self.path = path
         self._master_keys = master_keys
-        # Held open, so that its number is given to no other file.
+        # Kept open so that its inode number is not reused for another file.
         self._file: BinaryIO | None = None
         self._infos: dict[str, bytes] = {}
         self._is_log = False
         self._read_to = 0
 
     def close(self) -> None:
-        """Let the file go; may be called twice."""
+        """Close the file; safe to call twice."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def refresh(self) -> None:
-        """Read what is new; raises CorruptionError, SourceError."""
+        """Read new entries; raise CorruptionError or SourceError if the file cannot be read."""
         try:
             file = self._file
             if file is None or not os.path.samestat(os.fstat(file.fileno()), os.stat(self.path)):
@@ -68,18 +68,20 @@ class FileDictionary:
                 self._read_records()
         except FileNotFoundError:
             raise CorruptionError(
-                f"{self.path}: missing, though there is a dictionary of keys: nothing tells which "
-                "files of the store are encrypted"
+                f"{self.path}: missing, although the key dictionary exists; cannot determine "
+                "which files of the store are encrypted"
             ) from None
         except OSError as e:
-            raise SourceError(f"{self.path}: cannot be read ({e.strerror})") from None
+            raise SourceError(
+                f"{self.path}: the file dictionary cannot be read ({e.strerror})"
+            ) from None
 
     def names(self) -> Iterator[str]:
-        """The paths, as TiKV saw them, of all files it knows."""
+        """Iterate over the paths of all listed files, as TiKV saw them."""
         return iter(self._infos)
 
     def encrypted_names(self) -> Iterator[str]:
-        """Those of files that are not plain."""
+        """Yield the paths of the listed files that are encrypted."""
         plaintext = encryptionpb_pb2.PLAINTEXT
         for name in self._infos:
             info = self.get(name)
@@ -87,24 +89,26 @@ class FileDictionary:
                 yield name
 
     def get(self, name: str) -> encryptionpb_pb2.FileInfo | None:
-        """How the file of that path is encrypted; None for one that is not listed, so is plain."""
+        """Return the encryption entry for path `name`, or None if it is
+        unlisted (not encrypted).
+        """
         content = self._infos.get(name)
         if content is None:
             return None
         try:
             return parse(encryptionpb_pb2.FileInfo, content)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.path}: entry of {name!a}: {e}") from None
+            raise CorruptionError(f"{self.path}: invalid entry of {name!a}: {e}") from None
 
     def _read_all(self, file: BinaryIO) -> None:
-        """Read what stands before the records."""
+        """Read the header and the base dictionary that precedes the log records."""
         header = parse_header(self._read(0, HEADER_SIZE), self.path)
         left = os.fstat(file.fileno()).st_size - HEADER_SIZE
         self._is_log = header.version == LOG_VERSION
         if header.size > _MAX_CONTENT:
             raise CorruptionError(
-                f"{self.path}: {header.size:,} bytes for files it lists, its header says, where at "
-                f"most {_MAX_CONTENT:,} are read: it is damaged"
+                f"{self.path}: the file dictionary is corrupt: its header declares "
+                f"{header.size:,} bytes of content, but the limit is {_MAX_CONTENT:,}"
             )
         content = self._read(HEADER_SIZE, min(left, header.size) if self._is_log else left)
         header.check(content, self.path)
@@ -115,12 +119,15 @@ class FileDictionary:
         except CorruptionError as e:
             raise CorruptionError(f"{self.path}: {e}") from None
         if has_unknown_fields(dictionary):
-            raise CorruptionError(f"{self.path}: holds what bkctl does not know: a newer TiKV's")
+            raise CorruptionError(
+                f"{self.path}: the file dictionary has fields that bkctl does not know; it "
+                "was probably written by a newer TiKV"
+            )
         self._infos = {n: info.SerializeToString() for n, info in dictionary.files.items()}
         self._read_to = HEADER_SIZE + header.size
 
     def _read_records(self) -> None:
-        """Take in the whole records behind what was read before."""
+        """Apply the complete log records that were appended since the last read."""
         rest = b""
         while chunk := self._read(self._read_to + len(rest), _CHUNK):
             rest += chunk
@@ -129,7 +136,7 @@ class FileDictionary:
             rest = rest[used:]
 
     def _take_records(self, data: bytes) -> int:
-        """Take in the records of `data` that are whole; the bytes they are."""
+        """Apply the complete log records in `data` and return the number of bytes consumed."""
         pos = 0
         while pos + _RECORD_HEADER <= len(data):
             name_start = pos + _RECORD_HEADER
@@ -139,7 +146,7 @@ class FileDictionary:
                 break
             if zlib.crc32(data[name_start:end]) != int.from_bytes(data[pos : pos + 4], "big"):
                 if end == len(data):
-                    break  # no damage if nothing follows
+                    break  # a bad final record is a torn write, not corruption
                 raise self._damaged(pos, "checksum mismatch")
             self._take(data[pos + 8], data[name_start:name_end], data[name_end:end], pos)
             pos = end
@@ -149,16 +156,20 @@ class FileDictionary:
         try:
             decoded = name.decode()
         except UnicodeDecodeError:
-            raise self._damaged(pos, "its file name is no UTF-8") from None
+            raise self._damaged(pos, "the file name is not valid UTF-8") from None
         if kind == _INSERT:
             self._infos[decoded] = info
         elif kind != _REMOVE:
-            raise self._damaged(pos, f"unknown kind {kind}")
+            raise self._damaged(pos, f"unknown record type {kind}")
         elif self._infos.pop(decoded, None) is None:
-            raise self._damaged(pos, f"it removes {decoded!a}, which is not there")
+            raise self._damaged(
+                pos, f"the record removes {decoded!a}, which is not in the dictionary"
+            )
 
     def _damaged(self, pos: int, what: str) -> CorruptionError:
-        return CorruptionError(f"{self.path}: record at offset {self._read_to + pos}: {what}")
+        return CorruptionError(
+            f"{self.path}: corrupt record at offset {self._read_to + pos}: {what}"
+        )
 
     def _read(self, offset: int, length: int) -> bytes:
         assert self._file is not None

@@ -1,8 +1,9 @@
-"""Reads `key.dict`: a store's data keys by their numbers, encrypted by the master key.
+"""Read `key.dict`, which holds a store's data keys by ID, encrypted with the master key.
 
     header (`envelope`, version 1) | EncryptedContent that holds a KeyDictionary
 
-TiKV writes a new key into it before it encrypts any file with it, and never takes one out.
+TiKV adds a key before it encrypts any file with that key, and never removes one.
+
 Source: TiKV's components/encryption, manager/mod.rs.
 """
 
@@ -27,7 +28,7 @@ METHODS = {
 
 
 class KeyDictionary:
-    """A store's data keys; nothing is read, nor a master key needed, before the first `cipher`."""
+    """A store's data keys, loaded (with the master key) only on the first call of `cipher`."""
 
     def __init__(self, path: Path, master_keys: MasterKeys) -> None:
         self._path, self._master_keys = path, master_keys
@@ -35,9 +36,10 @@ class KeyDictionary:
         self._ciphers: dict[tuple[int, encryptionpb_pb2.EncryptionMethod], Cipher] = {}
 
     def cipher(self, key_id: int, method: encryptionpb_pb2.EncryptionMethod, name: str) -> Cipher:
-        """The cipher of a file that is encrypted by `method` with the key of that number.
+        """Return the cipher for encryption method `method` and data key `key_id`.
 
-        `name` is the file's in errors. Raises SourceError, CorruptionError.
+        `name` is the encrypted file's name for errors. Raise SourceError for an unknown method or
+        unusable master key, and CorruptionError for a missing or invalid data key.
         """
         cipher = self._ciphers.get((key_id, method))
         if cipher is None:
@@ -48,16 +50,20 @@ class KeyDictionary:
         word = METHODS.get(method)
         if word is None:
             raise SourceError(
-                f"{name}: encrypted by method {method} of TiKV's, which bkctl does not know"
+                f"{name}: cannot decrypt the file: bkctl does not support TiKV's encryption "
+                f"method {method}"
             )
-        if key_id not in self._keys:  # all are there, but for new ones of a running store
+        if key_id not in self._keys:  # a running store may have added the key since the last read
             self._keys = self._read()
         key = self._keys.get(key_id)
         if key is None:
-            raise CorruptionError(f"{name}: encrypted with a key that {self._path} does not have")
+            raise CorruptionError(
+                f"{name}: cannot decrypt the file: its data key is missing from {self._path}"
+            )
         if len(key) != ALL_KEY_SIZES[word]:
             raise CorruptionError(
-                f"{name}: encrypted by {word}, but its key in {self._path} has {len(key)} bytes"
+                f"{name}: cannot decrypt the file: its data key in {self._path} has {len(key)} "
+                f"bytes, the wrong length for {word}"
             )
         return Cipher(word, key)
 

@@ -1,10 +1,10 @@
-"""The master key of a store: given by its user, or where the store's own configuration has it.
+"""Load a store's master key from the file specified by the user or in TiKV's configuration.
 
-A key file holds 32 bytes as 64 hexadecimal digits and a newline, as TiKV takes it in
-`[security.encryption.master-key]` of type "file". TiKV's previous-master-key counts too: after a
-change of keys, a store stays encrypted by that one until TiKV has been started.
+A key file holds 32 bytes as 64 hexadecimal digits and a newline, the format of TiKV's
+`[security.encryption.master-key]` with type "file". The previous-master-key is also tried: after a
+key rotation, a store stays encrypted with it until TiKV is restarted.
 
-A key is shown nowhere: not in an error, not in a representation.
+Keys never appear in errors or in a repr.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ Warn = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class MasterKey:
-    """A key and the file it is from; no representation shows it."""
+    """A master key and the path of its file; its repr never shows the key."""
 
     path: Path
     key: bytes = field(repr=False)
 
 
 def read_master_key(path: Path, warn: Warn) -> MasterKey:
-    """Read a key file; `warn` is told of one that is not safe.
+    """Read a master key file, calling `warn` if other users can read or write it.
 
-    Raises SourceError, naming the file and nothing of what is in it.
+    Raise SourceError if the file is unreadable or invalid; the error never shows its contents.
     """
     try:
         content = read_small(path, _MAX_FILE)
@@ -48,22 +48,28 @@ def read_master_key(path: Path, warn: Warn) -> MasterKey:
         key = b""
     if len(key) != KEY_SIZE:
         raise SourceError(
-            f"{path}: holds no master key: {2 * KEY_SIZE} hexadecimal digits, as TiKV takes it"
+            f"{path}: invalid master key file: expected {2 * KEY_SIZE} hexadecimal digits, the "
+            "format that TiKV uses"
         )
     if mode & (stat.S_IROTH | stat.S_IWOTH):
-        warn(f"{path}: others may read or change this master key; chmod o= takes that away")
+        warn(
+            f"{path}: other users can read or change this master key file; restrict it with "
+            "chmod o="
+        )
     return MasterKey(path, key)
 
 
 class MasterKeys:
-    """The master keys that may open a store's dictionary of keys."""
+    """The candidate master keys for decrypting a store's key dictionary."""
 
     def __init__(self, given: Path | None, config: TikvConfig | None, warn: Warn) -> None:
-        """`given` alone counts if there is one, else the files that `config` names."""
+        """Use only the key file `given` if it is set, otherwise the key files named in `config`."""
         self._given, self._config, self._warn = given, config, warn
 
     def load(self, encrypted: Path) -> list[MasterKey]:
-        """The keys to try on the file `envelope`, one at least; raises SourceError."""
+        """Return the master keys to try on the file `encrypted`; raise
+        SourceError if none exists.
+        """
         if self._given is not None:
             return [read_master_key(self._given, self._warn)]
         named = () if self._config is None else self._config.master_keys
@@ -73,14 +79,14 @@ class MasterKeys:
         where = ""
         if named and self._config is not None:
             names = " and ".join(map(str, named))
-            where = f" ({self._config.path} names {names}, which is not here)"
+            where = f" ({self._config.path} names {names}, not found on this machine)"
         raise SourceError(
-            f"{encrypted}: the store is encrypted at rest; give its master key with "
+            f"{encrypted}: the store is encrypted at rest; specify its master key with "
             f"--master-key FILE{where}"
         )
 
     def kms_name(self, vendor: str) -> str:
-        """Which key of which KMS it is, as far as is known."""
+        """Return the KMS vendor and, if known, the key ID, for use in messages."""
         config = self._config
         if config is not None and config.kms_key:
             return f"{config.kms_vendor or vendor or 'vendor unknown'}, key {config.kms_key}"

@@ -1,8 +1,8 @@
-"""What the files of a view are encrypted with, handed to its workers in memory.
+"""Serialize the file keys of a store snapshot, to pass them to workers in memory.
 
-    length of what follows (8, LE) | KeyDictionary | FileDictionary, by names in the view's folder
+    KeyDictionary length (8, LE) | KeyDictionary | FileDictionary, by file name in the snapshot
 
-Both are as TiKV has them (bkctl/codec/proto/encryptionpb.proto).
+Both messages use TiKV's definitions (bkctl/codec/proto/encryptionpb.proto).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _LENGTH_SIZE = 8
 
 
 def encode_keys(keys: Mapping[str, FileKey]) -> bytes:
-    """The keys of files by name as bytes."""
+    """Serialize a mapping from file name to encryption key."""
     numbers: dict[bytes, int] = {}
     methods = {word: method for method, word in METHODS.items()}
     key_dict = encryptionpb_pb2.KeyDictionary()
@@ -36,17 +36,19 @@ def encode_keys(keys: Mapping[str, FileKey]) -> bytes:
 
 
 def decode_keys(content: bytes) -> dict[str, FileKey]:
-    """The opposite of `encode_keys`."""
-    behind = _LENGTH_SIZE + int.from_bytes(content[:_LENGTH_SIZE], "little")
-    if len(content) < behind:
-        raise CorruptionError("the keys of the view are cut short")
-    key_dict = parse(encryptionpb_pb2.KeyDictionary, content[_LENGTH_SIZE:behind])
-    file_dict = parse(encryptionpb_pb2.FileDictionary, content[behind:])
+    """Parse the output of `encode_keys` into a mapping from file name to encryption key."""
+    key_dict_end = _LENGTH_SIZE + int.from_bytes(content[:_LENGTH_SIZE], "little")
+    if len(content) < key_dict_end:
+        raise CorruptionError(
+            "cannot read the encryption keys of the store snapshot: the data is truncated"
+        )
+    key_dict = parse(encryptionpb_pb2.KeyDictionary, content[_LENGTH_SIZE:key_dict_end])
+    file_dict = parse(encryptionpb_pb2.FileDictionary, content[key_dict_end:])
     ciphers: dict[tuple[int, int], Cipher] = {}
     keys = {}
     for name, info in file_dict.files.items():
-        of_all = info.key_id, info.method
-        if of_all not in ciphers:
-            ciphers[of_all] = Cipher(METHODS[info.method], key_dict.keys[info.key_id].key)
-        keys[name] = FileKey(ciphers[of_all], info.iv)
+        cipher_id = info.key_id, info.method
+        if cipher_id not in ciphers:
+            ciphers[cipher_id] = Cipher(METHODS[info.method], key_dict.keys[info.key_id].key)
+        keys[name] = FileKey(ciphers[cipher_id], info.iv)
     return keys

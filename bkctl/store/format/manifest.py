@@ -1,7 +1,7 @@
-"""Reads a RocksDB MANIFEST: which SST files and logs make up the database, and whether it is whole.
+"""Parse and validate a RocksDB MANIFEST, which lists the database's SST and WAL files.
 
-RocksDB takes a MANIFEST that is cut short for one that ends there, and then shows an older, thinner
-database without a word. So every record is checked here before RocksDB is let near it.
+RocksDB treats a truncated MANIFEST as complete, and silently shows an older state with less data.
+Every record is therefore checked here before RocksDB opens the database.
 
 The file is a log (`bkctl.codec.log`) whose records are version edits, sequences of (varint tag,
 fields):
@@ -30,29 +30,29 @@ from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.store.format.version_state import FAMILY, Edits, Span
 
-# What a MANIFEST tells of write-ahead logs: which must be there, and with which write they begin.
+# A MANIFEST also implies which WAL files must exist, and with which write they start.
 #
-# RocksDB begins a MANIFEST when it opens a store, and again when one has grown large. In it come
+# RocksDB starts a MANIFEST when it opens a store, and again when one has grown large. It contains:
 #
-#     what stands   files, and for each family the log from which on it has records that no file has
-#     an opening    what logs held is flushed, family by family, each of which then names a number
-# one
-#                   above the newest log's: no log has it
-#     flushes       each names a log that was begun for it, and the oldest one that is still needed
+#     initial state   the files and, per column family, the first WAL with unflushed records
+#     an open         the WAL is flushed per column family; each then records a WAL number that is
+#                     one above the newest WAL's, and that no WAL file has
+#     flushes         each records the WAL started for it, and the oldest WAL that is still needed
 #
-# A number given before the MANIFEST was begun may be any of these. A log numbered later was there,
-# and is until a later edit lets it go.
+# A number assigned before the MANIFEST was started may be any of these. A WAL with a later number
+# did exist, and must exist until a later edit releases it.
 
 LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 """Tags of a version edit's numbers."""
 
 
 class LogHistory(Struct, frozen=True):
-    """What stood when the MANIFEST was begun, and which logs were begun since.
+    """The state at the start of a MANIFEST, and the WAL files that were created since.
 
-    By then, writes up to `begun_at` had a number, and files below `next_file`. Logs begun since go
-    on behind `flushed_to`, or later. `named` are those of them that are told of and still needed.
-    RocksDB keeps logs from `kept_from` on, and needs no others; 0 where it does not tell.
+    At the start, sequence numbers up to `begun_at` and file numbers below `next_file` were
+    assigned. Later WAL files start after sequence number `flushed_to`; `named` are those that the
+    MANIFEST mentions and still needs. `kept_from` is the oldest WAL number that RocksDB needs, or 0
+    if that is not recorded.
     """
 
     next_file: int = 0
@@ -63,7 +63,7 @@ class LogHistory(Struct, frozen=True):
 
 
 class HistoryBuilder:
-    """Adds up what version edits tell, in their order."""
+    """Builds a LogHistory from a MANIFEST's version edits, in order."""
 
     def __init__(self) -> None:
         self._next_file = self._begun_at = self._flushed_to = 0
@@ -71,8 +71,8 @@ class HistoryBuilder:
         self._says_what_is_kept = False
 
     def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
-        """Take an edit's numbers, by tag, and the last sequence number there is with it."""
-        # What stands when a MANIFEST is begun is told without the number of the next file.
+        """Apply one version edit, given its numeric fields by tag and the last sequence number."""
+        # The edits that describe a MANIFEST's initial state have no next file number.
         self._says_what_is_kept |= MIN_LOG_TO_KEEP in numbers
         if not self._next_file:
             self._next_file = numbers.get(NEXT_FILE, 0)
@@ -85,16 +85,17 @@ class HistoryBuilder:
                 self._flushed_to = last_sequence
 
     def history(self, oldest: int, last_sequence: int) -> LogHistory:
-        """What it adds up to, where logs before `oldest` no longer count."""
+        """Return the accumulated history, ignoring WAL files numbered below `oldest`."""
         if not self._says_what_is_kept:
-            # Older RocksDBs let logs go that a family without unflushed records still names.
+            # Older RocksDB versions delete WAL files that a fully flushed column family still
+            # names.
             return LogHistory(self._next_file, self._begun_at, last_sequence)
         named = frozenset(number for number in self._named if number >= oldest)
         return LogHistory(self._next_file, self._begun_at, self._flushed_to, named, oldest)
 
 
 MAX_BYTES = 2 << 30
-"""What a MANIFEST may have; RocksDB begins a new one at 1 GiB, TiKV's at 128 or 256 MiB."""
+"""The largest MANIFEST accepted; RocksDB starts a new one at 1 GiB, TiKV at 128 or 256 MiB."""
 _SAFE_IGNORE = 1 << 13
 _WAL_ADDITION, _WAL_DELETION, _WAL_ADDITION_2, _WAL_DELETION_2 = 8196, 8197, 8199, 8200
 _VARINT_TAGS = {2, 3, 4, 9, 10, 203, 300}
@@ -115,12 +116,12 @@ class LiveFile(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """Its file name in the database directory."""
+        """The file's name in the database directory."""
         return f"{self.number:06}.sst"
 
 
 def outline(files: Iterable[LiveFile]) -> int:
-    """A checksum of some files, as the MANIFEST tells of them."""
+    """Return a CRC-32 of the files' numbers, sizes, last sequence numbers and key bounds."""
     checksum = 0
     for file in sorted(files, key=attrgetter("number")):
         facts = f"{file.number} {file.size} {file.largest_sequence} ".encode()
@@ -129,14 +130,14 @@ def outline(files: Iterable[LiveFile]) -> int:
 
 
 class TrackedLog(Struct, frozen=True):
-    """A write-ahead log that the MANIFEST counts, and how many bytes of it were synced."""
+    """A WAL file that the MANIFEST tracks, and the number of its bytes that were synced."""
 
     number: int
     synced_size: int
 
 
 class ColumnFamily(Struct, frozen=True):
-    """A column family; logs numbered from `log_number` on hold records of it that no file has."""
+    """A column family; its unflushed records are in WAL files numbered `log_number` or higher."""
 
     id: int
     name: str
@@ -144,11 +145,11 @@ class ColumnFamily(Struct, frozen=True):
 
 
 class ManifestState(Struct, frozen=True):
-    """What a MANIFEST adds up to; logs numbered from `min_log_number` on hold newer records.
+    """The database state that results from applying all version edits of a MANIFEST.
 
-    `known_numbers` are those of all files it ever mentions, live ones and deleted ones. `ingested`
-    are the sequence numbers of files of a single one: those that were ingested have such. `edits`
-    tell how it came about.
+    WAL files from `min_log_number` on hold unflushed records. `known_numbers` are the numbers of
+    all live and deleted files. `ingested` are the sequence numbers of files that have only one, as
+    ingested files do. `edits` is the edit history.
     """
 
     live_files: tuple[LiveFile, ...]
@@ -166,10 +167,10 @@ class ManifestState(Struct, frozen=True):
 def read_manifest(
     content: bytes | Iterable[bytes], path: Path, *, torn_tail_ok: bool = False
 ) -> ManifestState:
-    """Add up a MANIFEST's version edits; its `content` is whole, or the file's blocks in turn.
+    """Return the state described by a MANIFEST, given as bytes or as a sequence of blocks.
 
-    `path` is named in errors. Raises CorruptionError for a record that is damaged or makes no
-    sense, TornTailError for one that is cut off at the end of the file unless `torn_tail_ok`.
+    `path` is shown in errors. Raise CorruptionError for a corrupt or invalid record. Raise
+    TornTailError for a truncated final record, unless `torn_tail_ok` is set.
     """
     builder = _StateBuilder()
     blocks = blocks_of(content) if isinstance(content, bytes) else content
@@ -188,7 +189,7 @@ class _Family(Struct):
 
 
 class _StateBuilder:
-    """Applies version edits one after the other."""
+    """Builds a ManifestState by applying version edits in order."""
 
     def __init__(self) -> None:
         self._families = {0: _Family("default")}
@@ -206,7 +207,7 @@ class _StateBuilder:
         edit = _Edit.parse(record)
         self._edits.add(record, *self._moves(edit))
         if edit.group_left is not None:
-            # An atomic group counts only once its last edit is there.
+            # An atomic group takes effect only when its last edit has been read.
             self._group.append(record)
             if edit.group_left == 0:
                 group, self._group = self._group, []
@@ -216,12 +217,12 @@ class _StateBuilder:
         self._apply(edit)
 
     def _moves(self, edit: _Edit) -> tuple[list[Span], list[Span]]:
-        """The files that an edit takes in from outside, and those that go without a successor."""
+        """Return the key ranges of write CF files that an edit ingests, and of those it drops."""
         family = self._families.get(edit.family_id)
         if family is None or family.name != FAMILY or bool(edit.deleted) == bool(edit.new_files):
             return [], []
         if edit.new_files:
-            # What is flushed names the log behind it.
+            # Unlike an ingestion, a flush records the number of the next WAL.
             is_flush = LOG_NUMBER in edit.numbers
             return [] if is_flush else [(file[3], file[4]) for file in edit.new_files], []
         gone = [family.files[number] for number in edit.deleted if number in family.files]
@@ -259,7 +260,7 @@ class _StateBuilder:
         self._logs.add(edit.numbers, self._last_sequence)
 
     def state(self) -> ManifestState:
-        # Families without unflushed records let logs go before they name a newer one.
+        # A fully flushed column family releases WAL files before it records a newer number.
         named = min((family.log_number for family in self._families.values()), default=0)
         min_log_number = max(named, self._min_log_to_keep)
         before = max(self._forgotten, min_log_number)
@@ -336,8 +337,8 @@ class _Edit(Struct):
                 self._log_edit(content, tag, 0)
         else:
             raise CorruptionError(
-                f"version edit with tag {tag}, which bkctl does not know (values in blob files, or "
-                "a newer RocksDB)"
+                f"unsupported MANIFEST version edit with tag {tag}: the store uses RocksDB blob "
+                "files, or was written by a newer RocksDB"
             )
         return pos
 
@@ -349,7 +350,9 @@ class _Edit(Struct):
         size = 0
         while (custom := decode_uvarint(record, pos))[0] != 1:
             if custom[0] != 2:
-                raise CorruptionError(f"a log's edit has the unknown field {custom[0]}")
+                raise CorruptionError(
+                    f"a WAL entry in the MANIFEST has the unknown field {custom[0]}"
+                )
             size, pos = decode_uvarint(record, custom[1])
         self.tracked.append((number, size))
         return custom[1]
@@ -380,5 +383,5 @@ class _Edit(Struct):
 def _string(record: bytes, pos: int) -> tuple[bytes, int]:
     length, pos = decode_uvarint(record, pos)
     if pos + length > len(record):
-        raise CorruptionError("a version edit is cut short")
+        raise CorruptionError("a version edit in the MANIFEST is truncated")
     return record[pos : pos + length], pos + length

@@ -1,6 +1,6 @@
-"""Writes a MANIFEST anew with files taken out of it, or put into it, or one of families alone.
+"""Generate a MANIFEST with SST files removed or added, or with only the column families.
 
-`bkctl.store.format.manifest` shows the format. Only copies in a private folder are ever written.
+See `bkctl.store.format.manifest` for the format. Only private copies are ever written.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _FAMILY_NAME = encode_uvarint(201)
 _MAX_FAMILY = encode_uvarint(203)
 _LOGS_DELETED = encode_uvarint(8200)
 _BYTEWISE = b"leveldb.BytewiseComparator"
-# What comes first, and last, of the records of a key: sequence number (7, LE) and kind behind it.
+# The internal key trailers (sequence number and type) that sort first and last for a user key.
 _FIRST_TRAILER, _LAST_TRAILER = b"\x01" + b"\xff" * 7, bytes(8)
 _FILES_PER_EDIT = 1024
 
@@ -32,10 +32,10 @@ _FILES_PER_EDIT = 1024
 def without_files(
     blocks: Iterable[bytes], path: Path, files: Iterable[LiveFile]
 ) -> Iterator[bytes]:
-    """A MANIFEST, in pieces, with `files`, which must be live, deleted by further version edits.
+    """Yield the MANIFEST `blocks` in chunks, followed by edits that delete the live `files`.
 
-    `blocks` are its own. A record cut off at the end is dropped, as RocksDB would. Raises
-    CorruptionError, naming `path`, for other damage.
+    A truncated final record is dropped, as RocksDB would do. Raise CorruptionError, naming `path`,
+    for other corruption.
     """
     records = read_records(blocks, path, torn_tail_ok=True)
     yield from write_records(chain(records, _deletions(files)))
@@ -48,18 +48,19 @@ def with_files(
     state: ManifestState,
     next_log: int,
 ) -> Iterator[bytes]:
-    """A MANIFEST, as `without_files`, with `files` added that logs before `next_log` went into.
+    """Yield the MANIFEST `blocks` in chunks, followed by edits that add `files`.
 
-    `state` tells its families, and the last sequence number there is now. The files are of level
-    0, where it does no harm that their ends are told but roughly.
+    The files hold the records of the WAL files before `next_log`. `state` supplies the column
+    families and the current last sequence number. The files are in level 0, where approximate key
+    bounds are harmless.
     """
-    ends = chain([_forgotten(state, next_log)], _log_numbers(state, next_log))
+    ends = chain([_release_wals_edit(state, next_log)], _log_numbers(state, next_log))
     records = read_records(blocks, path, torn_tail_ok=True)
     yield from write_records(chain(records, map(_addition, files), ends))
 
 
-def _forgotten(state: ManifestState, next_log: int) -> bytes:
-    """Tells the last sequence number, and that no log before that number is needed."""
+def _release_wals_edit(state: ManifestState, next_log: int) -> bytes:
+    """Encode an edit that sets the last sequence number and releases WALs before `next_log`."""
     last = _LAST_SEQUENCE + encode_uvarint(state.last_sequence)
     return last + _LOGS_DELETED + _text(encode_uvarint(next_log))
 
@@ -71,9 +72,9 @@ def _log_numbers(state: ManifestState, next_log: int) -> Iterator[bytes]:
 
 
 def of_families(state: ManifestState, next_file: int) -> Iterator[bytes]:
-    """A MANIFEST of the families of `state` without any file, for logs to be replayed into.
+    """Yield a MANIFEST with the column families of `state` and no files, for WAL replay.
 
-    New files will have numbers from `next_file` on. Keys are in the order of their bytes.
+    New files are numbered from `next_file`. Keys use the bytewise comparator.
     """
     last = max(family.id for family in state.family_logs)
     edits = [_family(family) for family in sorted(state.family_logs, key=lambda family: family.id)]

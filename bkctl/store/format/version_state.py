@@ -1,14 +1,14 @@
-"""What a database was when it was pinned, so that another look can tell what has come in since.
+"""Record a RocksDB's state at snapshot time, so that a later backup can detect changes.
 
-    MANIFEST    what changed the files, edit by edit: files that came from outside, or went without
-                others in their place, count; flushes and compactions move what was written
-    sequences   every write has a greater number than those before it, until it is at the bottom
-    files       one that was there already has nothing new
-    newest      the last write that was in the logs only: a database that was put back to an older
-                copy has another in its place, and may have the same MANIFEST and files for all that
+    MANIFEST    lists file changes edit by edit; ingested and dropped files matter, while flushes
+                and compactions only move existing records
+    sequences   each write has a higher number than earlier ones, until it reaches the last level
+    files       a file that already existed contains nothing new
+    newest      the last write that was only in the WAL; a database reverted to an older copy has
+                a different one, even if its MANIFEST and files are the same
 
-A database that was opened anew has a new MANIFEST, which tells of no edits before: then its new
-files have to be looked at.
+A reopened database has a new MANIFEST without the earlier edits, so its new files must be examined
+instead.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FAMILY = "write"
 
 
 class Move(Struct, frozen=True):
-    """A file of `write` that came or went by itself, by the number of the edit; keys inclusive."""
+    """A write CF file that was ingested or dropped: its edit number and inclusive key bounds."""
 
     edit: int
     smallest_key: bytes
@@ -34,13 +34,13 @@ class Move(Struct, frozen=True):
 
 
 class Edits(Struct):
-    """What a MANIFEST says of how it came about: a checksum behind each edit, and the moves."""
+    """A MANIFEST's history: the running checksum after each edit, and ingested or dropped files."""
 
     checksums: array[int] = field(default_factory=lambda: array("I"))
     moves: list[Move] = field(default_factory=list)
 
     def add(self, record: bytes, came: Iterable[Span], went: Iterable[Span]) -> None:
-        """Count one edit; `came` and `went` are files that did so by themselves."""
+        """Record one edit; `came` and `went` are the key ranges of ingested and dropped files."""
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))
         self.moves += (Move(len(self.checksums), *span) for span in (*came, *went))
@@ -51,7 +51,7 @@ Span = tuple[bytes, bytes]
 
 def _sizes(values: object) -> Mapping[int, int]:
     numbers = convert(values, tuple[Count, ...])
-    # An odd file has no size, and so is none.
+    # A trailing file number without a size is ignored.
     return dict(zip(numbers[::2], numbers[1::2], strict=False))
 
 
@@ -60,23 +60,23 @@ if TYPE_CHECKING:
 else:
 
     class _Sizes(metaclass=Written):
-        """Sizes by numbers; JSON has both in turn."""
+        """File sizes by file number, stored in JSON as a flat list of numbers and sizes."""
 
         plain, read = Mapping, _sizes
 
 
 class Newest(Struct, frozen=True):
-    """The newest record of `write` in a store's logs, by a checksum of its key; 0 for none."""
+    """The sequence number and key checksum of the newest write CF record in the WAL, or zeros."""
 
     sequence: Count = 0
     key: Count = 0
 
 
 class Lineage(Struct, frozen=True):
-    """A database at one moment; `files` are the sizes of the SST files of `write`, by number.
+    """A RocksDB's state at one moment; `files` maps write CF file numbers to their sizes.
 
-    `outline` is a checksum of what the MANIFEST says of those. `newest` is None where that was not
-    found out.
+    `outline` is a checksum of those files' MANIFEST entries. `newest` is None if the newest WAL
+    record was not determined.
     """
 
     manifest: str
@@ -88,7 +88,7 @@ class Lineage(Struct, frozen=True):
     newest: Newest | None = None
 
     def to_json_dict(self) -> dict[str, object]:
-        """Give it as a JSON object; files as numbers and sizes in turn."""
+        """Return the state as a JSON object, with `files` as a flat list of numbers and sizes."""
         return {
             "manifest": self.manifest,
             "edits": self.edits,
@@ -99,15 +99,17 @@ class Lineage(Struct, frozen=True):
             **({} if self.newest is None else {"newest": structs.asdict(self.newest)}),
         }
 
-    def moves_since(self, then: Lineage, edits: Edits) -> list[Span] | None:
-        """What came or went by itself since `then`; None where the MANIFEST does not go back.
+    def moves_since(self, earlier: Lineage, edits: Edits) -> list[Span] | None:
+        """Return the key ranges of files ingested or dropped since the state `earlier`.
 
-        `edits` are this one's.
+        `edits` is the history of this state. Return None if it does not include `earlier`.
         """
-        if self.manifest != then.manifest or not 0 < then.edits <= len(edits.checksums):
+        if self.manifest != earlier.manifest or not 0 < earlier.edits <= len(edits.checksums):
             return None
-        if edits.checksums[then.edits - 1] != then.checksum:
-            return None  # the store was put back to an older state
+        if edits.checksums[earlier.edits - 1] != earlier.checksum:
+            return None  # the store was reverted to an older state
         return [
-            (move.smallest_key, move.largest_key) for move in edits.moves if move.edit > then.edits
+            (move.smallest_key, move.largest_key)
+            for move in edits.moves
+            if move.edit > earlier.edits
         ]

@@ -1,18 +1,19 @@
-"""Whether a store's write-ahead logs are all there and whole, and how much of each a view takes.
+"""Check that a store's WAL files are complete and valid, and decide how much of each to use.
 
-    log      what must hold, as far as the MANIFEST tells
-    all      those that it tracks are there, with at least the size that was synced, and those that
-             it names, where newer ones are
-    each     begins where the one before it ends: numbers of writes run on without a hole, but for
-             those that ingested SST files took; they may go back
-    oldest   begins where what is flushed ends
-    newest   may end in a record half written, with nothing readable behind it
-    all      reach as far as the SST files do
+    WAL file   requirement, as far as the MANIFEST allows checking it
+    all        tracked files exist with at least their synced size; files that the MANIFEST names
+               exist if newer ones do
+    each       starts where the previous one ends: sequence numbers have no gaps, except for those
+               taken by ingested SST files; they may go backwards
+    oldest     starts where the flushed data ends
+    newest     may end in a partly written record, with nothing readable after it
+    all        reach at least as far as the SST files
 
-Everything else would show a state that never was. RocksDB by itself stops at damage inside a log
-only, and goes on with the next log that begins with the very write that it lacks: such a log was
-begun by a RocksDB that had stopped there, and what lay between is given up for good. So it is here.
-`point_in_time` takes what lies before other damage, as TiKV does at its start.
+Anything else would produce a state that never existed. RocksDB itself stops only at corruption
+inside a WAL file, and continues with the next file that starts with exactly the missing write. Such
+a file was created by a RocksDB that had stopped at the same point and discarded the writes in
+between. bkctl does the same. With `point_in_time`, the writes before any other corruption are used,
+as TiKV does at startup.
 """
 
 from __future__ import annotations
@@ -28,14 +29,16 @@ from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.format.wal_reader import Opener, WalSummary, read_wal
 
-_POINT_IN_TIME = "--recovery point-in-time takes what lies before it, as TiKV would"
-_INCOMPLETE = "the store is incomplete: bring the missing log, or back up another replica"
+_POINT_IN_TIME = (
+    "use --recovery point-in-time to read only the writes before the corruption, as TiKV would"
+)
+_INCOMPLETE = "the store is incomplete: supply the missing WAL file, or back up another replica"
 
 
 class KeptLog(Struct, frozen=True):
-    """A log as the view is to have it: its copy, cut to `size` bytes.
+    """A copy of a WAL file, of which the store snapshot keeps the first `size` bytes.
 
-    Its writes are numbered up to `next_sequence`; 0 for one without any.
+    `next_sequence` is the sequence number after its last write, or 0 if it has no writes.
     """
 
     copy: Path
@@ -58,16 +61,16 @@ def check_logs(
     opened: Opener = FileReader,
     options: int = 0,
 ) -> list[KeptLog]:
-    """Read the copies of the logs, and say how much of each to keep; oldest first.
+    """Validate the copies of the WAL files and return how much of each to keep, oldest first.
 
-    `copies` is the folder that holds them under their names; `opened` opens one. `options` is the
-    number of the store's newest OPTIONS file, 0 if there is none. Raises CorruptionError, naming
-    the log, where one is missing, cut or damaged.
+    `copies` is the directory that holds them under their original names; `opened` opens one.
+    `options` is the number of the store's newest OPTIONS file, or 0. Raise CorruptionError, naming
+    the file, if a WAL file is missing, truncated or corrupt.
     """
     _check_tracked(logs, state)
     read = [_ReadLog(log, read_wal(copies / log.path.name, log.number, opened)) for log in logs]
     _check_gone(read, state, options)
-    taken, damaged = _take(read, state)
+    taken, damaged = _select_wals(read, state)
     if damaged is not None:
         _check_damage(damaged, read, state, point_in_time=point_in_time)
     else:
@@ -89,60 +92,64 @@ def _check_tracked(logs: Sequence[OpenLog], state: ManifestState) -> None:
         name = f"{tracked.number:06}.log"
         if tracked.synced_size and tracked.number not in sizes:
             raise CorruptionError(
-                f"{name}: the write-ahead log, which the MANIFEST counts, is missing; {_INCOMPLETE}"
+                f"{name}: this write-ahead log is listed in the MANIFEST but is missing; "
+                f"{_INCOMPLETE}"
             )
         if (size := sizes.get(tracked.number, 0)) < tracked.synced_size:
             raise CorruptionError(
-                f"{name}: the write-ahead log was cut: it has {size} bytes, and "
-                f"{tracked.synced_size} were synced, the MANIFEST says; {_INCOMPLETE}"
+                f"{name}: the write-ahead log is truncated: it has {size} bytes, and "
+                f"{tracked.synced_size} were synced according to the MANIFEST; {_INCOMPLETE}"
             )
 
 
 def _check_gone(read: Sequence[_ReadLog], state: ManifestState, options: int) -> None:
-    """Raise CorruptionError where a log before others is gone, or all that was in it.
+    """Raise CorruptionError if a WAL file other than the newest is missing or empty.
 
-    RocksDB begins no new log as long as the newest has nothing in it.
+    RocksDB does not start a new WAL file while the newest one is empty.
     """
-    newest = max((this.log.number for this in read), default=0)
-    there = {this.log.number for this in read if this.found.size or this.found.trouble} | {newest}
-    begun = set(state.log_history.named)
-    flushed = {family.log_number for family in state.family_logs} & there
-    # An opening's dummy write counts none.
-    if options and (begun or flushed or any(this.found.next != this.found.first for this in read)):
-        begun |= _begun_for_sure(there, state, options)
-    if gone := {number for number in begun - there if number < newest}:
+    newest = max((wal.log.number for wal in read), default=0)
+    present = {wal.log.number for wal in read if wal.found.size or wal.found.trouble} | {newest}
+    expected = set(state.log_history.named)
+    flushed = {family.log_number for family in state.family_logs} & present
+    # The dummy write that RocksDB makes on opening has a count of zero.
+    if options and (expected or flushed or any(wal.found.next != wal.found.first for wal in read)):
+        expected |= _expected_wal_numbers(present, state, options)
+    if missing := {number for number in expected - present if number < newest}:
         raise CorruptionError(
-            f"{min(gone):06}.log: the write-ahead log, or the first behind it, is missing or "
-            f"empty, and newer ones are there; {_INCOMPLETE}"
+            f"{min(missing):06}.log: this write-ahead log, or the first one after it, is missing or "
+            f"empty although newer ones exist; {_INCOMPLETE}"
         )
 
 
-def _begun_for_sure(there: Set[int], state: ManifestState, options: int) -> set[int]:
-    """Logs that there were, by the number of the newest OPTIONS file, of a store that took writes.
+def _expected_wal_numbers(present: Set[int], state: ManifestState, options: int) -> set[int]:
+    """Return the numbers of WAL files that must have existed in a store that accepted writes.
 
-    An opening names a number that no log has, begins a log, and writes an OPTIONS file, numbered in
-    that order, before it takes a write. So what is numbered above that file was a log, and the one
-    that it began, if it counts, is numbered below.
+    On opening, RocksDB records a number that no WAL file has, creates a WAL file and writes an
+    OPTIONS file, numbered in that order, before it accepts writes. A recorded number above
+    `options` is therefore a real WAL file, and the WAL file created on opening is numbered below
+    it.
     """
     oldest = state.log_history.kept_from
     if not oldest:
         return set()
     named = {oldest, *(family.log_number for family in state.family_logs)}
-    begun = {number for number in named if number > max(options, oldest - 1)}
-    if oldest < options and all(number > options for number in there):
-        begun.add(oldest)
-    return begun
+    expected = {number for number in named if number > max(options, oldest - 1)}
+    if oldest < options and all(number > options for number in present):
+        expected.add(oldest)
+    return expected
 
 
-def _take(read: Sequence[_ReadLog], state: ManifestState) -> tuple[list[_ReadLog], _ReadLog | None]:
-    """The logs that count, and the one at whose damage they end, if any."""
+def _select_wals(
+    read: Sequence[_ReadLog], state: ManifestState
+) -> tuple[list[_ReadLog], _ReadLog | None]:
+    """Return the WAL files to replay, and the corrupt one at which replay stops, if any."""
     taken: list[_ReadLog] = []
     last: _ReadLog | None = None
     damaged: _ReadLog | None = None
     for this in read:
         if this.found.first is not None:
             if damaged is None:
-                _check_joint(last, this, state)
+                _check_continuity(last, this, state)
             elif last is None or this.found.first != last.found.next:
                 continue
             last, damaged = this, None
@@ -152,74 +159,78 @@ def _take(read: Sequence[_ReadLog], state: ManifestState) -> tuple[list[_ReadLog
     return taken, damaged
 
 
-def _check_joint(last: _ReadLog | None, this: _ReadLog, state: ManifestState) -> None:
-    """Raise CorruptionError where writes are missing between two logs, or before the oldest."""
+def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestState) -> None:
+    """Raise CorruptionError if writes are missing between two WAL files or before the oldest."""
     first, history = this.found.first or 0, state.log_history
     if last is not None and last.found.next is not None:
-        missing, what = range(last.found.next, first), "the log before it"
+        missing, what = range(last.found.next, first), "the previous WAL file"
         explained = _may_be_ingested(missing, last.log.number, state)
     else:
-        missing, what = range(history.flushed_to + 1, first), "what is flushed"
+        missing, what = range(history.flushed_to + 1, first), "the flushed data"
         is_oldest = this.log.number <= max(state.min_log_number, history.kept_from)
         explained = is_oldest or _may_be_ingested(missing, history.next_file, state)
     if missing and not explained:
         raise CorruptionError(
             f"{this.log.path}: writes {missing[0]} to {missing[-1]} are missing: {what} ends with "
-            f"{missing[0] - 1}, and the log begins with {first}; {_INCOMPLETE}"
+            f"sequence number {missing[0] - 1}, and this WAL file starts with {first}; "
+            f"{_INCOMPLETE}"
         )
 
 
 def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
-    """Whether ingested files can have taken these numbers while this log was the newest.
+    """Return whether ingestion during WAL file `log` can explain the `missing` sequence numbers.
 
-    A MANIFEST tells nothing of those that were compacted before it was begun, but that as many
-    files as numbers, at least, must have been there.
+    For files compacted before the MANIFEST was started, the only available check is that at least
+    as many file numbers as sequence numbers are unaccounted for.
     """
     history = state.log_history
-    told = {number for number in state.ingested if number in missing}
-    if len(told) == len(missing):
+    ingested = {number for number in state.ingested if number in missing}
+    if len(ingested) == len(missing):
         return True
     recent = range(max(missing.start, history.begun_at + 1), missing.stop)
-    if not all(number in told for number in recent):
+    if not all(number in ingested for number in recent):
         return False
     known = sum(log < number < history.next_file for number in state.known_numbers)
-    return len(missing) - len(told) <= history.next_file - log - known
+    return len(missing) - len(ingested) <= history.next_file - log - known
 
 
 def _check_damage(
     damaged: _ReadLog, read: Sequence[_ReadLog], state: ManifestState, *, point_in_time: bool
 ) -> None:
-    """Raise CorruptionError unless the logs may end where one is damaged."""
+    """Raise CorruptionError unless replay may safely stop at the corruption in `damaged`."""
     log, found = damaged.log, damaged.found
     newer = [this for this in read if this.log.number > log.number and this.found.first is not None]
-    # TiKV does not start with such files, either. They show that the log was whole, too: RocksDB
-    # syncs those that are closed before it flushes a family.
+    # TiKV does not start with such SST files either. They also prove that the WAL file was once
+    # complete: RocksDB syncs closed WAL files before it flushes a column family.
     ahead = _flushed_beyond(log.number, state)
     if not ahead and (point_in_time or (found.is_torn and not newer)):
         return
-    where = "" if found.is_torn else ", and sound records follow it"
-    remedy = f"{ahead[0].name} holds writes from behind it; {_INCOMPLETE}" if ahead else ""
+    where = "" if found.is_torn else ", and valid records follow it"
+    remedy = (
+        f"{ahead[0].name} holds writes from after the corruption; {_INCOMPLETE}" if ahead else ""
+    )
     raise CorruptionError(
-        f"{log.path}: the write-ahead log is damaged: {found.trouble}{where}"
-        f"{'; newer logs follow it' if newer else ''}; {remedy or _POINT_IN_TIME}"
+        f"{log.path}: the write-ahead log is corrupt: "
+        f"{found.trouble}{where}{'; newer logs follow it' if newer else ''}; "
+        f"{remedy or _POINT_IN_TIME}"
     )
 
 
 def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
-    """Raise CorruptionError where SST files hold newer writes than logs that were cut."""
+    """Raise CorruptionError if SST files hold writes that show the WAL to be truncated."""
     last = next((this for this in reversed(taken) if this.found.first is not None), None)
     if last is None or any(tracked.number == last.log.number for tracked in state.tracked_logs):
-        return  # one that is tracked has been found to be whole
+        return  # a tracked WAL file has already been checked for truncation
     highest = max(this.found.highest for this in taken)
     for file in _flushed_beyond(last.log.number, state):
         if file.largest_sequence > highest and file.largest_sequence not in state.ingested:
             raise CorruptionError(
-                f"{last.log.path}: the write-ahead log ends with write {highest}, but {file.name} "
-                f"holds write {file.largest_sequence}: the log was cut; {_INCOMPLETE}"
+                f"{last.log.path}: the write-ahead log is truncated: it ends with write "
+                f"{highest}, but {file.name} holds write {file.largest_sequence}; {_INCOMPLETE}"
             )
 
 
 def _flushed_beyond(number: int, state: ManifestState) -> list[LiveFile]:
-    """Files of families that were flushed when a newer log than this had been begun."""
+    """Return the SST files of column families flushed after WAL file `number` was closed."""
     families = {family.id for family in state.family_logs if family.log_number > number}
     return [file for file in state.live_files if file.family_id in families]

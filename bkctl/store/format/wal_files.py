@@ -1,4 +1,4 @@
-"""Finds and opens the write-ahead logs of a store; `log_checks` says whether they are whole."""
+"""Find and open a store's write-ahead log (WAL) files; `wal_checks` validates them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bkctl.process.shortage import unreadable
 
 
 class OpenLog(Struct, frozen=True):
-    """A log of the store, open; `size` is the prefix of it that the view takes."""
+    """An open WAL file of the store; the snapshot uses its first `size` bytes."""
 
     number: int
     path: Path
@@ -24,11 +24,11 @@ class OpenLog(Struct, frozen=True):
 
 
 def open_logs(wal_dir: Path, min_number: int) -> list[OpenLog]:
-    """Open the logs of a folder that count, oldest first.
+    """Open the WAL files in `wal_dir` numbered `min_number` or higher; return them oldest first.
 
-    Sizes are taken from the newest to the oldest: a log is whole once a newer one exists, so what
-    is taken is a prefix of what was written. Raises CorruptionError for one that goes away
-    meanwhile, SourceError for one that cannot be read.
+    Sizes are read from newest to oldest: a WAL file is complete once a newer one exists, so the
+    result is a prefix of all writes. Raise CorruptionError if a file disappears during the call,
+    and SourceError if one cannot be read.
     """
     found: list[OpenLog] = []
     try:
@@ -37,7 +37,9 @@ def open_logs(wal_dir: Path, min_number: int) -> list[OpenLog]:
             try:
                 descriptor = open_regular(path)
             except FileNotFoundError:
-                raise CorruptionError(f"{path}: the log went away; the store changed") from None
+                raise CorruptionError(
+                    f"{path}: the WAL file disappeared while the store was being opened"
+                ) from None
             except OSError as e:
                 raise SourceError(unreadable(path, e)) from None
             found.append(OpenLog(number, path, descriptor, os.fstat(descriptor).st_size))
@@ -48,23 +50,30 @@ def open_logs(wal_dir: Path, min_number: int) -> list[OpenLog]:
 
 
 def close_logs(logs: Sequence[OpenLog]) -> None:
-    """Let the logs go."""
+    """Close the file descriptors of the WAL files."""
     for log in logs:
         os.close(log.descriptor)
 
 
-def choose_wal_dir(db_dir: Path, told: Path, min_number: int) -> Path:
-    """Where the logs are: in the database's folder, or where its OPTIONS file says, `told`.
+def choose_wal_dir(db_dir: Path, configured: Path, min_number: int) -> Path:
+    """Return the directory with the live WAL files: `db_dir`, or `configured` from OPTIONS.
 
-    Raises SourceError where both hold logs with records that would count.
+    Raise SourceError if both contain non-empty live WAL files.
     """
-    here, there = (_with_records(folder, min_number) for folder in (db_dir, told))
-    if here and there:
+    in_db_dir, in_configured = (
+        _with_records(folder, min_number) for folder in (db_dir, configured)
+    )
+    if in_db_dir and in_configured:
         raise SourceError(
-            f"{db_dir}: write-ahead logs that count lie both there ({here[0]}) and in {told} "
-            f"({there[0]}), which its OPTIONS file names; say which are its own with --wal-dir"
+            f"{db_dir}: found live write-ahead logs both in this directory ({in_db_dir[0]}) and in "
+            f"{configured} ({in_configured[0]}), which the OPTIONS file names; specify the correct directory "
+            "with --wal-dir"
         )
-    return told if there or (not here and _live_numbers(told, min_number)) else db_dir
+    return (
+        configured
+        if in_configured or (not in_db_dir and _live_numbers(configured, min_number))
+        else db_dir
+    )
 
 
 def _with_records(folder: Path, min_number: int) -> list[str]:

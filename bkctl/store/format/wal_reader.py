@@ -1,14 +1,14 @@
-"""Reads RocksDB's write-ahead logs: is each whole, and do they run on from one to the next?
+"""Read RocksDB WAL files, validating each record and extracting the sequence numbers.
 
-RocksDB takes a log that is cut short, or not there, for one that ends there, and goes on with the
-next: a state that never was. So every record is checked here before RocksDB replays any.
+RocksDB treats a truncated or missing WAL file as complete and continues with the next, which
+produces a state that never existed. Every record is therefore checked here before replay.
 
-Each record of a log (`bkctl.codec.log`) is a write batch:
+Each WAL record (`bkctl.codec.log`) is a write batch:
 
     | sequence of its first write (8, LE) | count (4, LE) | writes |
 
-Writes are numbered without a hole, but for numbers that ingested SST files took. Some versions of
-TiKV let writes go on meanwhile, and may then give numbers out a second time. Source: RocksDB's
+Sequence numbers have no gaps, except for those taken by ingested SST files. Some TiKV versions
+allow writes during ingestion, and may then assign a number twice. Source: RocksDB's
 db/write_batch.cc.
 """
 
@@ -37,20 +37,20 @@ from bkctl.sst.format.file_reader import FileReader
 _BATCH = struct.Struct("<QI")
 _ZSTD = b"\7"
 _MAX_SEQUENCE = (1 << 56) - 1
-# RocksDB's own bound is 4 GiB; TiKV's batches are of some MiB.
+# RocksDB's own limit is 4 GiB; TiKV's batches are a few MiB.
 _MAX_BATCH = 1 << 30
 
 Opener = Callable[[Path], FileReader]
-"""Opens a file to read its plain bytes; raises StorageError."""
+"""Opens a file to read its decrypted contents; raises StorageError on failure."""
 
 
 class WalSummary(Struct, frozen=True):
-    """What a log holds up to `size`, where its last whole record ends.
+    """A summary of a WAL file up to `size`, the end of its last valid record.
 
-    `first` is the sequence number of the first write, `next` the one behind the last; both are None
-    for a log without writes. `highest` is the highest of any, as numbers may go back. `trouble`
-    says what stands at `size` in place of a record, empty where the log simply ends; `is_torn`
-    whether that is all there is behind it: a record half written.
+    `first` is the sequence number of the first write and `next` the one after the last; both are
+    None if there are no writes. `highest` is the maximum, as numbers may go backwards. `trouble`
+    describes the corruption at `size`, and is empty at a clean end. `is_torn` is true if no valid
+    record follows the corruption, which indicates a partly written record.
     """
 
     size: int
@@ -62,35 +62,35 @@ class WalSummary(Struct, frozen=True):
 
 
 def read_wal(path: Path, number: int, opened: Opener = FileReader) -> WalSummary:
-    """Read the log with this number from beginning to end; `path` may be a copy of it.
+    """Read the entire WAL file `number` at `path`, which may be a copy, and return its summary.
 
-    `opened` opens it. Memory is bounded by the largest record. Raises StorageError.
+    `opened` opens the file. Memory is bounded by the largest record. Raise StorageError on I/O
+    errors.
     """
     size = highest = 0
     first: int | None = None
-    behind: int | None = None
+    next_sequence: int | None = None
     with opened(path) as file:
         try:
             for batch, end in _batches(file, number):
                 if batch is not None:
                     sequence, count = _numbers(batch, size)
                     first = sequence if first is None else first
-                    behind = sequence + count
-                    highest = max(highest, behind - 1)
+                    next_sequence = sequence + count
+                    highest = max(highest, next_sequence - 1)
                 size = end
         except BrokenLogError as e:
             trouble = f"{e} at offset {e.offset}"
-            is_torn = not _has_records_behind(file, e.offset, number)
-            return WalSummary(size, first, behind, highest, trouble, is_torn)
-    return WalSummary(size, first, behind, highest)
+            is_torn = not _has_records_after(file, e.offset, number)
+            return WalSummary(size, first, next_sequence, highest, trouble, is_torn)
+    return WalSummary(size, first, next_sequence, highest)
 
 
 def read_batches(path: Path, number: int, opened: Opener = FileReader) -> Iterator[bytes]:
-    """Yield the write batches of a log that `read_wal` found whole, decompressed.
+    """Yield the decompressed write batches of a WAL file that `read_wal` has validated.
 
-    `opened` opens it. Memory is bounded by the largest batch. Raises CorruptionError, without the
-    log's name, where it is not whole after all or one decompresses to more than any could be;
-    StorageError.
+    `opened` opens the file. Memory is bounded by the largest batch. Raise CorruptionError, without
+    the file name, for an invalid or oversized record, and StorageError on I/O errors.
     """
     with opened(path) as file:
         try:
@@ -100,12 +100,15 @@ def read_batches(path: Path, number: int, opened: Opener = FileReader) -> Iterat
 
 
 def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]]:
-    """Write batches, decompressed, or None for a mark, and up to where the log is whole by then."""
+    """Yield each record's decompressed write batch (None for a marker) and its end offset."""
     is_compressed = False
     begin = 0
     for record in read_log(read_blocks(file.read_at, file.size), number):
         if record.kind == FULL:
-            yield _plain(record.payload, begin) if is_compressed else record.payload, record.end
+            yield (
+                _decompress(record.payload, begin) if is_compressed else record.payload,
+                record.end,
+            )
         else:
             if record.kind == SET_COMPRESSION:
                 is_compressed = record.payload[:1] == _ZSTD
@@ -113,7 +116,7 @@ def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]
         begin = record.end
 
 
-def _plain(record: bytes, begin: int) -> bytes:
+def _decompress(record: bytes, begin: int) -> bytes:
     import zstandard  # few logs are compressed
 
     try:
@@ -121,49 +124,56 @@ def _plain(record: bytes, begin: int) -> bytes:
     except zstandard.ZstdError as e:
         if starved(e):
             raise MemoryError from None
-        raise BrokenLogError(begin, f"a record cannot be decompressed ({e})") from None
+        raise BrokenLogError(begin, f"a WAL record cannot be decompressed ({e})") from None
     if len(plain) > _MAX_BATCH:
-        raise BrokenLogError(begin, "a record decompresses to more than 1 GiB")
+        raise BrokenLogError(begin, "a WAL record decompresses to more than 1 GiB")
     return plain
 
 
 def _numbers(batch: bytes, begin: int) -> tuple[int, int]:
-    """The number of a batch's first write, and how many there are."""
+    """Return the first sequence number and the write count of a write batch."""
     if len(batch) < _BATCH.size:
-        raise BrokenLogError(begin, "a record is too short for a write batch")
+        raise BrokenLogError(begin, "a WAL record is too short for a write batch")
     sequence, count = _BATCH.unpack_from(batch)
     if sequence > _MAX_SEQUENCE:
-        raise BrokenLogError(begin, f"a write has the number {sequence}, which is too high")
+        raise BrokenLogError(
+            begin, f"a write batch has the sequence number {sequence}, which is too high"
+        )
     return sequence, count
 
 
-def _has_records_behind(file: FileReader, offset: int, number: int) -> bool:
-    """Whether a sound record begins anywhere behind `offset`: then that is no torn end."""
+def _has_records_after(file: FileReader, offset: int, number: int) -> bool:
+    """Return whether a valid record starts after `offset`, which rules out a torn write."""
     start = offset - offset % BLOCK_SIZE
     block = file.read_at(start, BLOCK_SIZE)
-    if any(_is_sound(block, pos, number) for pos in _likely(block, offset - start + 1)):
+    if any(
+        _is_valid_record(block, pos, number)
+        for pos in _candidate_offsets(block, offset - start + 1)
+    ):
         return True
-    # In later blocks a record begins where the block does.
-    behind = start + BLOCK_SIZE
-    later = read_blocks(lambda at, size: file.read_at(behind + at, size), file.size - behind)
-    return any(_is_sound(block, 0, number) for block in later)
+    # In later blocks, a record starts at the start of the block.
+    next_block = start + BLOCK_SIZE
+    later = read_blocks(
+        lambda at, size: file.read_at(next_block + at, size), file.size - next_block
+    )
+    return any(_is_valid_record(block, 0, number) for block in later)
 
 
-def _is_sound(block: bytes, pos: int, number: int) -> bool:
+def _is_valid_record(block: bytes, pos: int, number: int) -> bool:
     try:
         return read_part(block, pos, number) is not None
     except BrokenLogError:
         return False
 
 
-def _likely(block: bytes, first: int) -> list[int]:
-    """Positions from `first` on whose type and length could be a record's."""
+def _candidate_offsets(block: bytes, first: int) -> list[int]:
+    """Return the offsets from `first` on where the bytes could be a record's length and type."""
     count = len(block) - HEADER_SIZE + 1
     if count <= first:
         return []
-    behind = len(block) - HEADER_SIZE
+    last_start = len(block) - HEADER_SIZE
     return [
         pos
         for pos in range(first, count)
-        if 0 < block[pos + 6] < 12 and pos + (block[pos + 4] | block[pos + 5] << 8) <= behind
+        if 0 < block[pos + 6] < 12 and pos + (block[pos + 4] | block[pos + 5] << 8) <= last_start
     ]

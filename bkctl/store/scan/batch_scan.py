@@ -1,9 +1,9 @@
-"""A forward scan of one column family that gives columns, by the fastest way that is exact.
+"""Scan one column family in record batches, using the fastest reader that gives exact results.
 
-The view's SST files are read block by block (`merge`). Whatever that way does not know, or takes
-for damage, is left to RocksDB from the record on where it stands: RocksDB has the last word on
-what a store holds, and on what is broken in it. Where a store has values in blob files, which
-plain RocksDB cannot follow, a second reader of our own (`row_scan`) is asked before.
+The snapshot's SST files are read block by block (`merging_scan`). On unsupported or apparently
+corrupt data, RocksDB continues from the current record and makes the final decision. Standard
+RocksDB cannot follow Titan's blob indexes, so for a store with blob files bkctl's second reader
+(`record_scan`) is tried before RocksDB.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ Stored = tuple[ByteStrings, StoredValues]
 
 
 class Ways(Struct, frozen=True):
-    """The ways to read a family, up to the upper bound of the scan.
+    """The readers available to a scan of one column family.
 
-    `tables` raises UnreadableError where not all of the family is in known files; `plain` begins
-    RocksDB's own scan at a key, told why; `blobs` has the values that lie outside of the family's
-    files. Blocks compressed with `reused_codec` are kept as stored, for who writes their records.
+    `tables` returns the SST files, or raises UnreadableError if they do not hold the entire column
+    family. `plain` starts RocksDB's own scan at a key, given the error that caused the fallback.
+    `blobs` reads values from Titan's blob files. Blocks compressed with `reused_codec` are also
+    kept in compressed form, so that a writer can reuse them.
     """
 
     tables: Callable[[], Tables]
@@ -48,7 +49,7 @@ class Ways(Struct, frozen=True):
 
 
 class ColumnScan:
-    """Reads `[lower, upper)` of a family, in key order; take from it until it gives None."""
+    """Scans `[lower, upper)` of a column family in key order; call `take` until it returns None."""
 
     def __init__(
         self,
@@ -59,7 +60,7 @@ class ColumnScan:
         suffixes: Suffixes | None = None,
         hidden: HiddenKeys | None = None,
     ) -> None:
-        """Records without any of `suffixes` may be left out; those of `hidden` keys are."""
+        """Start the scan, omitting `hidden` keys and possibly keys that have none of `suffixes`."""
         self._hidden = hidden
         self._family, self._ways, self._suffixes = family, ways, suffixes
         self._lower, self._upper = lower, upper
@@ -68,24 +69,24 @@ class ColumnScan:
         self._plain: RecordScan | None = None
         self._lookup: Lookup | None = None
         self._unresolved: Stored | None = None
-        # Why the rows were left to RocksDB: what it cannot read either, is this.
+        # The error that caused the fallback to RocksDB; reported if RocksDB cannot read on either.
         self._why: BkctlError | None = None
         self._open(lower, SCAN_CHUNK)
 
     @property
     def is_merged(self) -> bool:
-        """Whether all was read as columns so far."""
+        """Whether everything so far was read by the vectorized reader, without a fallback."""
         return self._ours is not None and not isinstance(self._ours, RowScan)
 
     @property
     def is_plain(self) -> bool:
-        """Whether RocksDB's own scan reads by now."""
+        """Whether the scan has fallen back to RocksDB's own iterator."""
         return self._plain is not None
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and values, some MiB at most or one record; None only at the true end.
+        """Return the next keys and values (a few MiB, or one large record), or None at the end.
 
-        Raises CorruptionError when the data could not be read to its end.
+        Raise CorruptionError if the data cannot be read to its end.
         """
         read = self._unresolved or self.take_stored()
         if read is None:
@@ -99,7 +100,7 @@ class ColumnScan:
         return keys.slice(0, count), values
 
     def take_stored(self) -> Stored | None:
-        """As `take`, which must not be used beside it, but blob indexes stay what they are."""
+        """Return the next batch with blob indexes unresolved; do not mix with calls of `take`."""
         while (read := self._take_checked()) is not None and self._hidden is not None:
             rows = self._hidden.shown(read[0])
             if rows is None:
@@ -113,8 +114,8 @@ class ColumnScan:
         if read is not None and read[1].is_blob is not None and self._family != BLOB_FAMILY:
             key = read[0][int(read[1].is_blob.argmax())]
             raise CorruptionError(
-                f"{self._family} has a blob index at key {key.hex().upper()}, and Titan keeps "
-                f"values of {BLOB_FAMILY} only; the store is damaged"
+                f"column family {self._family} has a blob index at key {key.hex().upper()}, but "
+                f"Titan stores only values of column family {BLOB_FAMILY}; the store is corrupt"
             )
         return read
 
@@ -128,19 +129,19 @@ class ColumnScan:
         return self._take_plain()
 
     def resolve(self, keys: ByteStrings, stored: StoredValues) -> ByteStrings:
-        """The values of `keys`, or of the first of them, at least one; see Blobs."""
+        """Return the values of at least the first of `keys`, reading blob files where needed."""
         return self._ways.blobs.resolve(keys, stored)
 
     def seek(self, key: bytes) -> None:
-        """Go on at `key` (or behind it), which must lie behind all that was taken."""
+        """Continue at the first key at or after `key`, which must follow all keys already taken."""
         self._unresolved = None
-        # Often few records are wanted there.
+        # Often only a few records are needed after a seek.
         self._open(key, SEEK_CHUNK)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """The values of some of `keys`, see Lookup; None where they are to be scanned for.
+        """Look up the values of a prefix of `keys`; return None if a scan is needed instead.
 
-        The scan stays where it is.
+        The scan position does not change. See `Lookup.find`.
         """
         try:
             if self._lookup is None:
@@ -170,7 +171,7 @@ class ColumnScan:
                 self._fall_back(key, e)
 
     def _fall_back(self, key: bytes, why: BkctlError | OSError) -> None:
-        """Read the next way from `key` on."""
+        """Switch to the next slower reader, starting at `key`."""
         was_rows = isinstance(self._ours, RowScan)
         self._ours, self._lower = None, key
         if self._may_have_blobs and not was_rows:
@@ -196,7 +197,10 @@ class ColumnScan:
             records = self._plain.take_bounded(_PLAIN_RECORDS, _PLAIN_BYTES)
         except CorruptionError as e:
             if self._why is not None and "blob index" in str(e):
-                raise CorruptionError(f"{self._why}; beside values in blob files") from None
+                raise CorruptionError(
+                    f"{self._why}; RocksDB cannot read this range either, because it has "
+                    "values in Titan blob files"
+                ) from None
             raise
         if not records:
             return None

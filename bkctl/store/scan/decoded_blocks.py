@@ -1,4 +1,4 @@
-"""Blocks that were read of a store's files, and their records, with their sequence numbers."""
+"""Decode blocks read from a store's SST files into records with their sequence numbers."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ _PLAIN_TRAILER = 1
 
 
 class UnreadableError(BkctlError):
-    """Something that only RocksDB can read, or that it has to judge."""
+    """Raised for data that bkctl's own readers do not support, so that RocksDB reads it instead."""
 
 
 class Stretch(Struct, frozen=True):
-    """Blocks of one file; `sequence` is that of all their records, None where each has its own."""
+    """Data blocks read from one SST file.
+
+    `sequence` is the sequence number of all their records, or None if each record has its own.
+    """
 
     blocks: PackedBlocks
     sequence: int | None
@@ -35,16 +38,16 @@ class Stretch(Struct, frozen=True):
 
     @property
     def size(self) -> int:
-        """The plain bytes of all blocks."""
+        """The total uncompressed size of the blocks in bytes."""
         return sum(self.blocks.sizes)
 
     def first(self, count: int) -> Stretch:
-        """So many of its blocks."""
+        """Return the first `count` blocks."""
         return Stretch(self.blocks.first(count), self.sequence)
 
 
 def sizes_of(stretches: Sequence[Stretch]) -> list[int]:
-    """The plain sizes of all their blocks."""
+    """Return the uncompressed size of every block in `stretches`."""
     return [size for stretch in stretches for size in stretch.blocks.sizes]
 
 
@@ -54,15 +57,16 @@ def records(
     room: PlainBlocks | None = None,
     most: int | None = None,
 ) -> Columns:
-    """The records of stretches, in their order; their values lie in `room`, if that is given.
+    """Decode the blocks in `stretches` into one record batch, using the buffer `room` if given.
 
-    `wanted` and `most` are those of `decode_blocks`. Raises as that does, and UnreadableError.
+    `wanted` and `most` are passed to `decode_blocks`. Raise its errors, and UnreadableError.
     """
     blocks = room or PlainBlocks.empty(sizes_of(stretches))
     unpack([stretch.blocks for stretch in stretches], blocks)
     columns = decode_blocks(blocks, wanted, most)
     if wanted is None:
-        # Before they get the sequence numbers that files do not have in them.
+        # Do this before adding the sequence numbers of ingested files, which the blocks do not
+        # contain.
         columns.values.blocks = _stored_blocks(columns, stretches, blocks)
     if any(stretch.sequence is not None for stretch in stretches):
         counts = list(map(len, stretches))
@@ -70,7 +74,9 @@ def records(
         sequences = np.array([stretch.sequence or 0 for stretch in stretches], np.uint64)
         rows = row_counts(columns, blocks)
         if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
-            raise UnreadableError("an ingested file's records have sequence numbers")
+            raise UnreadableError(
+                "the records of an ingested SST file have their own sequence numbers"
+            )
         trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
         columns.trailers |= np.repeat(trailers, rows)
     return columns
@@ -79,15 +85,15 @@ def records(
 def _stored_blocks(
     columns: Columns, stretches: Sequence[Stretch], blocks: PlainBlocks
 ) -> StoredBlocks | None:
-    """The blocks that a file made to be ingested may have: of values with sequence number 0."""
+    """Return the compressed blocks reusable in a backup: only values with sequence number 0."""
     if not any(stretch.blocks.stored[0].codec for stretch in stretches):
         return None
     stored = [block for stretch in stretches for block in stretch.blocks.stored]
     counts = row_counts(columns, blocks)
     firsts = np.cumsum(counts) - counts
-    serves = np.logical_and.reduceat(columns.trailers == _PLAIN_TRAILER, firsts)
-    # The last byte has marks of what not every reader knows, as a hash index.
-    serves &= blocks.data[np.cumsum(blocks.sizes) + (blocks.start - 1)] == 0
-    index = [number for number in np.flatnonzero(serves).tolist() if stored[number].codec]
+    is_reusable = np.logical_and.reduceat(columns.trailers == _PLAIN_TRAILER, firsts)
+    # The last byte has flags for features that not every reader supports, such as a hash index.
+    is_reusable &= blocks.data[np.cumsum(blocks.sizes) + (blocks.start - 1)] == 0
+    index = [number for number in np.flatnonzero(is_reusable).tolist() if stored[number].codec]
     kept = [stored[number] for number in index]
     return StoredBlocks(kept, firsts[index], counts[index]) if kept else None

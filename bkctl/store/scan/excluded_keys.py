@@ -1,6 +1,6 @@
-"""Records that scans of a view pass over: those of keys that nobody knows enough of.
+"""Exclude from scans the key ranges that are affected by corrupt files.
 
-What damage cost a store may have been newer than what is left of the same keys, or deletions.
+The surviving records of such keys are unreliable: a lost record may be newer, or a deletion.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _Record = tuple[bytes, bytes]
 
 
 class HiddenKeys:
-    """Intervals of stored keys, in order, that overlap nowhere; they count for some families."""
+    """Sorted, disjoint ranges of stored keys that scans of certain column families must skip."""
 
     def __init__(self, intervals: Iterable[tuple[bytes, bytes]], families: Sequence[str]) -> None:
         self._bounds = [bound for interval in intervals for bound in interval]
@@ -27,30 +27,32 @@ class HiddenKeys:
         assert all(before <= after for before, after in pairwise(self._bounds))
 
     def write(self) -> Iterator[bytes]:
-        """The lines of a file that `read` reads."""
+        """Yield the lines of a file from which `read` recreates this object."""
         yield ",".join(sorted(self._families)).encode() + b"\n"
         for bound in self._bounds:
             yield bound.hex().encode() + b"\n"
 
     @classmethod
     def read(cls, path: Path) -> HiddenKeys:
-        """Read what `write` wrote."""
+        """Load the key ranges from a file produced by `write`."""
         families, *bounds = path.read_bytes().split()
         keys = [bytes.fromhex(bound.decode()) for bound in bounds]
         return cls(zip(keys[::2], keys[1::2], strict=True), families.decode().split(","))
 
     def are_in(self, family: str) -> bool:
-        """Whether they count for a family."""
+        """Return whether the exclusion applies to a column family."""
         return family in self._families
 
     def has(self, key: bytes) -> bool:
-        """Whether a stored key is among them."""
+        """Return whether a stored key is in an excluded range."""
         return bisect_right(self._bounds, key) % 2 == 1
 
     def shown(self, keys: ByteStrings) -> I64 | None:
-        """The numbers of ascending keys that are not among them; None for all of those."""
+        """Return the indexes of the sorted `keys` that are not excluded, or None if none is
+        excluded.
+        """
         total = len(keys)
-        # Bounds between the first key and the last change what counts from there on.
+        # Each bound between the first and the last key toggles the exclusion.
         first = bisect_right(self._bounds, keys[0])
         last = bisect_right(self._bounds, keys[total - 1])
         if first == last:
@@ -68,7 +70,7 @@ class HiddenKeys:
 
 
 class ShownRecords:
-    """A scan without hidden records; see RecordScan."""
+    """A RecordScan that skips the records of excluded keys."""
 
     def __init__(self, scan: RecordScan, hidden: HiddenKeys) -> None:
         self._scan, self._hidden = scan, hidden

@@ -1,15 +1,15 @@
-"""The newest records of a key range out of many SST files, as RocksDB's iterator shows them.
+"""Merge SST files into the newest records of a key range, as RocksDB's iterator does.
 
-Each run of files gives its records in the order of their internal keys: user key ascending, then
-sequence number descending. The runs (`bkctl.store.scan.run_cursor`) are merged a window at a time:
+Each sorted run of files yields records in internal key order: user key ascending, then sequence
+number descending. The runs (`bkctl.store.scan.run_cursor`) are merged one batch at a time:
 
-    read     blocks of all runs, always of the one that is furthest behind, up to a number of bytes
-    decode   all blocks of small runs at once: each step of looking at records has its cost
-    cut      where the first run ends that goes on: what lies behind is left for the next window
-    merge    what is decoded with what was left of the window before
+    read     blocks, always from the run at the lowest key, up to a byte budget
+    decode   the blocks of all small runs together, as each decoding pass has a fixed cost
+    cut      at the lowest end of any unfinished run; later records wait for the next batch
+    merge    the decoded records with those left over from the previous batch
 
-Of each user key the first record counts, and is shown if it is a value or the index of one in a
-blob file.
+The first record of each user key is the visible one. It is returned if it is a value or a blob
+index.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from bkctl.store.titan.stored import StoredValues
 
 SCAN_CHUNK = 1 << 20
 SEEK_CHUNK = 64 << 10
-# Each window costs a millisecond or two, whatever its size; each record in it some hundred bytes.
+# Each batch costs 1 to 2 ms regardless of its size, and each record a few hundred bytes.
 _MAX_CHUNK = 4 << 20
 _MAX_RECORDS = 32_000
-# Runs take turns in so many steps of a window, or fewer: block by block costs up to 4 % more.
+# The maximum number of turns per run in a batch; alternating per block is up to 4% slower.
 _STEPS = 6
 _KIND_MASK = np.uint64((1 << KIND_BITS) - 1)
 _DELETION, _VALUE, _SINGLE_DELETION = 0, 1, 7
-# To how many records one more is put by looking up its place.
+# Merge by binary search, not by sorting, if one input is this many times larger than the rest.
 _MANY = 4
 
 
 class MergedScan:
-    """The records of `[lower, upper)` that a reader of the newest state sees, in key order."""
+    """A vectorized scan of the visible records of `[lower, upper)`, in key order."""
 
     def __init__(
         self,
@@ -62,11 +62,11 @@ class MergedScan:
         suffixes: Suffixes | None = None,
         reused_codec: str = "",
     ) -> None:
-        """Read about `first` bytes of each run to begin with.
+        """Start the scan; the first batch reads about `first` bytes of each sorted run.
 
-        Records without any of `suffixes` may be left out; where none are, values know the blocks
-        compressed with `reused_codec` that their records make up. Raises UnreadableError or
-        CorruptionError where the files cannot be read this way.
+        Records whose key has none of `suffixes` may be omitted. Without `suffixes`, values refer to
+        their source blocks if those are compressed with `reused_codec`. Raise UnreadableError or
+        CorruptionError if this reader cannot read the files.
         """
         self._lower, self._upper, self._suffixes = lower, upper, suffixes
         if suffixes is not None:
@@ -75,23 +75,23 @@ class MergedScan:
             Cursor(tables, run, lower, upper, reused_codec)
             for run in tables.runs(family, lower, upper)
         ]
-        # How small its records are, and so how many, is not known before the first window.
+        # The record size, and so the number of records, is unknown before the first batch.
         self._wanted = min(first * len(self._cursors), SCAN_CHUNK, _MAX_CHUNK)
-        # Records at hand that others may come before, and up to where all were given.
+        # Decoded records that must wait for other runs, and the last position returned.
         self._rest: Columns | None = None
         self._passed: Position | None = None
         self._last: bytes | None = None
 
     @property
     def last_key(self) -> bytes | None:
-        """All records up to this key were taken; None where none were."""
+        """The key up to which all records have been returned, or None at the start."""
         return self._last
 
     def take(self) -> tuple[ByteStrings, StoredValues] | None:
-        """The next keys and values, about as many as a window has; None at the end.
+        """Return the next batch of keys and values, or None at the end.
 
-        Raises UnreadableError for a record only RocksDB can read, CorruptionError, StorageError;
-        `last_key` then tells how far the scan came.
+        Raise UnreadableError for a record that only RocksDB can read, CorruptionError or
+        StorageError. After an error, `last_key` shows how far the scan got.
         """
         while self._cursors or self._rest is not None:
             merged = self._window()
@@ -104,14 +104,14 @@ class MergedScan:
         return None
 
     def _window(self) -> Columns | None:
-        """The next records of all runs in order; None where there are none up to its end."""
+        """Read and merge the next batch from all runs; return None if the batch has no records."""
         self._read()
         before = sum(cursor.taken for cursor in self._cursors)
         most = _MAX_RECORDS * 3 // 2
         in_order, mixed = decoded(self._cursors, self._suffixes, self._rest, most)
         size = sum(cursor.taken for cursor in self._cursors) - before
         count = sum(map(len, (*in_order, *mixed)))
-        # Where most records are left out, the few that are not leave room for more blocks.
+        # If most records are filtered out, there is room to read more blocks.
         is_sparse = self._suffixes is not None and count < _MAX_RECORDS // 2
         self._wanted = min(4 * self._wanted, _MAX_CHUNK * (2 if is_sparse else 1))
         if count:
@@ -130,45 +130,48 @@ class MergedScan:
         merged = merge(in_order)
         in_order.clear()
         if self._passed is not None and position(merged, 0) <= self._passed:
-            raise CorruptionError(f"keys are out of order at {merged.keys[0].hex().upper()}")
+            raise CorruptionError(
+                "the SST files are corrupt: keys are out of order at "
+                f"{merged.keys[0].hex().upper()}"
+            )
         self._passed = position(merged, len(merged) - 1)
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Take out of some pieces what lies behind `bound`, and keep it for the next window."""
+        """Remove the records after `bound` from `pieces`, and keep them for the next batch."""
         before: list[Columns] = []
-        behind: list[Columns] = []
+        after: list[Columns] = []
         for piece in pieces:
             count = total = len(piece)
             if position(piece, total - 1) > bound:
                 count = bisect_right(range(total), bound, key=partial(position, piece))
-                behind.append(piece.slice(count, total))
+                after.append(piece.slice(count, total))
             if count:
                 before.append(piece if count == total else piece.slice(0, count))
         pieces[:] = before
-        self._rest = merge(behind).compact() if behind else None
+        self._rest = merge(after).compact() if after else None
 
     def _read(self) -> None:
-        """Read a window's blocks: the run that is behind goes on until another is."""
+        """Read the blocks of one batch, always advancing the run that is at the lowest key."""
         left = self._wanted
         least = left // (_STEPS * max(1, len(self._cursors)))
-        behind = [(cursor.reached, number) for number, cursor in enumerate(self._cursors)]
-        heapq.heapify(behind)
-        # All runs have to be begun: nothing is known of the others.
-        while behind and (left > 0 or not behind[0][0][0]):
-            # However long nothing is found that is wanted, this goes on.
+        lagging = [(cursor.reached, number) for number, cursor in enumerate(self._cursors)]
+        heapq.heapify(lagging)
+        # Every run must be started, as nothing is known about the keys of an unread run.
+        while lagging and (left > 0 or not lagging[0][0][0]):
+            # Report progress even while no wanted record is found.
             heartbeat.beat()
-            number = heapq.heappop(behind)[1]
+            number = heapq.heappop(lagging)[1]
             cursor = self._cursors[number]
-            left -= cursor.plan(behind[0][0][0] if behind else None, least, max(left, 0))
+            left -= cursor.plan(lagging[0][0][0] if lagging else None, least, max(left, 0))
             if cursor.goes_on:
-                heapq.heappush(behind, (cursor.reached, number))
+                heapq.heappush(lagging, (cursor.reached, number))
         for cursor in self._cursors:
             heartbeat.beat()
             cursor.read()
 
     def _inside(self, merged: Columns) -> Columns | None:
-        """Those in the range: blocks at its ends have others, too."""
+        """Trim a batch to the scan's range, as the first and last blocks may have other keys."""
         keys, count = merged.keys, range(len(merged))
         if self._lower <= keys[0] and keys[len(merged) - 1] < self._upper:
             return merged
@@ -178,7 +181,7 @@ class MergedScan:
 
 
 def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, StoredValues]:
-    """The records that are the first of their user key, and values; `previous` is passed."""
+    """Return the newest record of each key, omitting deletions and the key `previous`."""
     kinds = columns.trailers & _KIND_MASK
     is_value = kinds == _VALUE
     is_blob = None
@@ -190,7 +193,7 @@ def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, Store
     is_first = columns.keys.differs_from_previous(previous)
     is_known = is_value | (kinds == _DELETION) | (kinds == _SINGLE_DELETION)
     if not is_known.all():
-        raise UnreadableError("a record that is neither a value nor a deletion")
+        raise UnreadableError("an SST file has a record that is neither a value nor a deletion")
     stored = StoredValues(columns.values, is_blob)
     index = np.flatnonzero(is_first & is_value)
     if len(index) == len(columns):
@@ -199,7 +202,7 @@ def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, Store
 
 
 def merge(pieces: Sequence[Columns]) -> Columns:
-    """The records of all pieces, each in the order of internal keys, in that order."""
+    """Merge record batches that are each sorted by internal key into one sorted batch."""
     if len(pieces) == 1:
         return pieces[0]
     most = max(range(len(pieces)), key=lambda number: len(pieces[number]))
@@ -212,19 +215,19 @@ def merge(pieces: Sequence[Columns]) -> Columns:
 
 
 def _sorted(pieces: Sequence[Columns]) -> Columns:
-    """Merge by sorting all records."""
+    """Merge record batches by sorting all their records."""
     rows = _padded([piece.keys for piece in pieces])
     lengths = np.concatenate([piece.keys.lengths for piece in pieces])
     trailers = np.concatenate([piece.trailers for piece in pieces])
     order = stable_order(rows)
-    # Moved into order, as they will be gone through more than once.
+    # Reorder the rows physically, as they are traversed more than once.
     rows = rows.take(order, axis=0)
     common = np.zeros(len(rows), np.int64)
     common[1:] = first_differences(rows[1:], rows[:-1])
     is_equal = common == rows.shape[1]
     is_equal[0] = False
     if has_equal := bool(is_equal.any()):
-        # Of those the shorter key comes first, and of one key the newer record.
+        # Among equal padded keys the shorter comes first, and for one key the newer record.
         places = np.flatnonzero(is_equal | np.roll(is_equal, -1))
         some = order[places]
         groups = np.cumsum(~is_equal[places])
@@ -236,9 +239,9 @@ def _sorted(pieces: Sequence[Columns]) -> Columns:
 
 
 def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
-    """The keys of all pieces as rows of one matrix, with zeros behind the shorter ones.
+    """Return the keys of all `pieces` as the rows of one matrix, padded with zeros.
 
-    Those of each piece are at its `places`, or behind those of the piece before.
+    Each piece's keys go to its row numbers in `places`, or by default after the previous piece.
     """
     width = max(keys.width or int(keys.lengths.max()) for keys in pieces)
     make = np.empty if all(keys.width == width for keys in pieces) else np.zeros
@@ -252,7 +255,7 @@ def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
 
 
 def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
-    """The values of all pieces, by their numbers among those of all, and their blocks."""
+    """Return the concatenated values of `pieces` in `order`, with their reusable blocks."""
     values = ByteStrings.joined([piece.values for piece in pieces]).take(order)
     if any(piece.values.blocks is not None for piece in pieces):
         places = np.empty(len(order), np.int64)
@@ -262,7 +265,7 @@ def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
 
 
 def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
-    """The pieces' blocks, whose records, in the order of the pieces, get to `places`."""
+    """Return the reusable blocks of `pieces` after their records have moved to rows `places`."""
     stops = np.cumsum([len(piece) for piece in pieces]).tolist()
     return together(
         [
@@ -274,12 +277,12 @@ def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None
 
 
 def _put_among(many: Columns, few: Columns) -> Columns | None:
-    """Merge by looking up where each of a few records belongs.
+    """Merge a small batch into a large one by binary search.
 
-    None where that cannot be told so: of one of their keys there are several among the many.
+    Return None if a key of `few` has several records in `many`, which requires a sort.
     """
-    at, is_there = search(many.keys, few.keys)
-    if len(same := np.flatnonzero(is_there)):
+    at, is_found = search(many.keys, few.keys)
+    if len(same := np.flatnonzero(is_found)):
         if not many.is_distinct and not np.append(many.keys.differs(), True)[at[same]].all():
             return None
         at[same] += many.trailers[at[same]] > few.trailers[same]
@@ -296,8 +299,8 @@ def _put_among(many: Columns, few: Columns) -> Columns | None:
 
     rows = _padded([many.keys, few.keys], [others, places])
     keys = ByteStrings.of_rows(rows, put(many.keys.lengths, few.keys.lengths))
-    assert many.keys.common is not None  # as of all that were decoded or merged
-    # Only the few, and those behind them, have new neighbours.
+    assert many.keys.common is not None  # set in every decoded or merged batch
+    # Only the inserted records and their successors have a new predecessor.
     keys.common = put(many.keys.common, at)
     new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
     common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))

@@ -1,8 +1,8 @@
-"""The newest values of single keys out of many SST files, without reading what lies between.
+"""Look up the newest values of individual keys in SST files, without scanning between them.
 
-Runs of files are asked from the newest down, as RocksDB's own Get does: a key that one has is not
-looked for in the levels below, nor in files of level 0 that have nothing newer. Only the blocks
-that can hold the keys are read.
+Sorted runs are searched from newest to oldest, like RocksDB's Get: once a key is found, it is not
+searched for in lower levels or in level 0 files that have nothing newer. Only blocks that can
+contain the keys are read.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ _VALUE = 1
 
 
 class Lookup:
-    """Finds values of one family by their keys."""
+    """Looks up values by key in the SST files of one column family."""
 
     def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
-        """Of keys in `[lower, upper)`; raises as `Tables.runs`."""
+        """Prepare lookups of keys in `[lower, upper)`; raise the errors of `Tables.runs`."""
         self._tables = tables
         runs = tables.runs(family, lower, upper)
         self._runs = sorted(runs, key=lambda run: (run.files[0].level, -_newest(run)))
         self._largest = [[file.largest_key for file in run.files] for run in self._runs]
         self._sharing = len(runs)
-        """How many runs were read the last time, and so share the room."""
+        """The number of runs that the last lookup read, among which the byte budget is divided."""
 
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """The values of `keys`, ascending ones, or of the first of them, at least one.
+        """Return the values of the sorted `keys`, or of as many leading keys as fit (at least one).
 
-        About `plain_bytes` are read, twice that at most, but a block at least of each run of files.
-        None where one of the keys has no value that can be found this way. Raises UnreadableError,
-        CorruptionError, StorageError.
+        Read about `plain_bytes` uncompressed bytes and at most twice that, but at least one block
+        per run. Return None if a key has no value that a lookup can find. Raise UnreadableError,
+        CorruptionError or StorageError if the files cannot be read.
         """
         listed, count = keys.tolist(), len(keys)
         newest = np.zeros(count, np.uint64)
@@ -52,7 +52,7 @@ class Lookup:
         for run, largest in zip(self._runs, self._largest, strict=True):
             is_wanted = source[:count] < 0
             if not run.files[0].level:
-                # Files of level 0 overlap: each may have a newer one.
+                # Level 0 files overlap, so each may have a newer version.
                 is_wanted |= newest[:count] >> np.uint64(KIND_BITS) <= _newest(run)
             wanted = np.flatnonzero(is_wanted)
             if not len(wanted):
@@ -64,8 +64,8 @@ class Lookup:
             left -= sum(stretch.size for stretch in stretches)
             columns = records(stretches)
             wanted = wanted[wanted < count]
-            rows, is_there = search(columns.keys, keys.take(wanted))
-            rows, wanted = rows[is_there], wanted[is_there]
+            rows, is_found = search(columns.keys, keys.take(wanted))
+            rows, wanted = rows[is_found], wanted[is_found]
             is_newer = columns.trailers[rows] >= newest[wanted]
             rows, wanted = rows[is_newer], wanted[is_newer]
             newest[wanted] = columns.trailers[rows]
@@ -86,10 +86,10 @@ class Lookup:
         wanted: I64,
         plain_bytes: int,
     ) -> tuple[list[Stretch], int]:
-        """The blocks of a run that can hold the wanted ones of `keys`.
+        """Read the blocks of a run that can contain the keys at the indexes `wanted`.
 
-        Returns them with the number of keys that they do for: all, or those that come before the
-        first wanted one of whose block there is no more room.
+        Return the blocks and the number of leading keys they cover, which is less than all keys if
+        the byte budget runs out.
         """
         stretches: list[Stretch] = []
         left, file_number = plain_bytes, 0
@@ -106,7 +106,7 @@ class Lookup:
             if left <= 0:
                 return stretches, number
             table = self._tables.open(file)
-            # The blocks to read, the first key of each, and their bytes as stored.
+            # The blocks to read, the first key of each, and their compressed size.
             blocks: list[int] = []
             firsts: list[int] = []
             stored, reached = 0, b""
@@ -130,12 +130,12 @@ class Lookup:
 
 
 def _newest(run: SortedRun) -> int:
-    """No record of a run has a higher sequence number."""
+    """Return the highest sequence number in a sorted run."""
     return max(file.largest_sequence for file in run.files)
 
 
 def _gathered(found: Sequence[ByteStrings], source: I64, row: I64) -> ByteStrings:
-    """String `row[i]` of `found[source[i]]`, for all `i`."""
+    """Return the strings `found[source[i]][row[i]]` for all `i`."""
     if len(found) == 1:
         return found[0].take(row)
     parts = [np.flatnonzero(source == number) for number in range(len(found))]

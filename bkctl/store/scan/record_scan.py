@@ -1,9 +1,9 @@
-"""A second reader of SST files, record by record: where a store has values in blob files.
+"""Read SST files one record at a time, as a fallback for stores with Titan blob files.
 
-RocksDB has the last word on what a store holds, but plain RocksDB has none on blob indexes: its
-iterators end at the first one with an error. So for stores with Titan this reader comes between
-the columns (`merge`) and RocksDB. It shares no code with the columns but that which finds and
-reads blocks: blocks are decoded by `sst.blocks`, runs merged by a heap.
+RocksDB normally makes the final decision on a store's contents, but its standard iterators fail at
+the first blob index. For Titan stores, this reader is therefore tried after the vectorized reader
+(`merging_scan`) and before RocksDB. The two readers share only the code that locates and reads
+blocks: here, `bkctl.sst.format.blocks` decodes blocks and a heap merges the runs.
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ _TAKEN_RECORDS = 4096
 _TAKEN_BYTES = 1 << 20
 
 _Record = tuple[bytes, int, bytes]
-"""(user key, inverted trailer, value): they ascend in the order of internal keys."""
+"""(user key, inverted trailer, value), which sorts in internal key order."""
 
 
 class RowScan:
-    """The records of `[lower, upper)` that a reader of the newest state sees, in key order."""
+    """A record-by-record scan of the visible records of `[lower, upper)`, in key order."""
 
     def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
-        """Raises UnreadableError where files cannot be read this way, CorruptionError."""
+        """Start the scan; raise UnreadableError for unsupported files, or CorruptionError."""
         runs = tables.runs(family, lower, upper)
         self._records = heapq.merge(*(_records(tables, run, lower, upper) for run in runs))
         self.last_key: bytes | None = None
-        """All records up to this key were taken; None where none were."""
+        """The key up to which all records have been returned, or None at the start."""
         self._seen: bytes | None = None
 
     def take(self) -> tuple[ByteStrings, StoredValues] | None:
-        """The next keys and values, some thousand or about a MiB; None at the end.
+        """Return the next keys and values (up to 4,096 or about 1 MiB), or None at the end.
 
-        Raises UnreadableError for a record only RocksDB can read, CorruptionError, StorageError;
-        `last_key` then tells how far the scan came.
+        Raise UnreadableError for a record that only RocksDB can read, CorruptionError or
+        StorageError. After an error, `last_key` shows how far the scan got.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -76,12 +76,12 @@ class RowScan:
 
 
 def _records(tables: Tables, run: SortedRun, lower: bytes, upper: bytes) -> Iterator[_Record]:
-    """A run's records in `[lower, upper)`, in the order of internal keys, which is checked."""
+    """Yield a sorted run's records in `[lower, upper)`, checking that they are in order."""
     last: tuple[bytes, int] | None = None
     for file in run.files:
         block, stop = tables.open(file).blocks(lower, upper)
         while block < stop:
-            table = tables.open(file)  # a file that was not used for long is closed
+            table = tables.open(file)  # the cache may have closed the file
             content = table.read(block, stop, _READ_BYTES).blocks.plain()
             for number, plain in enumerate(content, block):
                 with located(file.name, table.offset_of(number)):
@@ -99,24 +99,30 @@ def _place(records: list[_Record], key: bytes) -> int:
 def _check_order(
     records: list[_Record], last: tuple[bytes, int] | None
 ) -> tuple[bytes, int] | None:
-    """Check that records ascend, from `last` on; returns the last position."""
+    """Check that `records` are sorted and follow position `last`; return the last position."""
     for key, inverted, _ in records:
         if last is not None and (key, inverted) <= last:
-            raise CorruptionError(f"keys are out of order at {key.hex().upper()}")
+            raise CorruptionError(
+                f"the SST file is corrupt: keys are out of order at {key.hex().upper()}"
+            )
         last = key, inverted
     return last
 
 
 def _decoded(block: bytes, sequence: int | None) -> list[_Record]:
-    """A block's records; those of an ingested file all have the number `sequence`."""
+    """Decode a block's records, applying an ingested file's global `sequence` number if given."""
     trailers: list[int] = []
     keys, values = data_entries(block, trailers)
     if sequence is not None:
         if any(trailer > _KIND_MASK for trailer in trailers):
-            raise UnreadableError("an ingested file's records have sequence numbers")
+            raise UnreadableError(
+                "the records of an ingested SST file have their own sequence numbers"
+            )
         trailers = [sequence << KIND_BITS | trailer for trailer in trailers]
     unknown = [t & _KIND_MASK for t in trailers if t & _KIND_MASK not in _KINDS]
     if unknown:
-        raise UnreadableError(f"a record is {kind_name(unknown[0])}")
+        raise UnreadableError(
+            f"unsupported record type in an SST file: a record is {kind_name(unknown[0])}"
+        )
     inverted = (_MAX_TRAILER - trailer for trailer in trailers)
     return list(zip(keys, inverted, values, strict=True))

@@ -1,8 +1,8 @@
-"""A forward scan of a column family by RocksDB's iterator, which cannot end early without an error.
+"""Scan a column family with RocksDB's iterator, and verify that the scan reached the end.
 
-RocksDB's fast iterators stop at a damaged block as if the data had ended. A `Scan` therefore looks
-again at its end: a second iterator is put on the last key, stepped once, and must be at the end
-with a clean status.
+RocksDB's fast iterators stop at a corrupt block as if the data had ended. At the end of a `Scan`, a
+second iterator therefore seeks to the last key, steps once, and must be exhausted with an OK
+status.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rocksdict import Rdict, ReadOptions
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
 
-# Values can be 8 MiB each: so few at a time that a run of them stays small in memory.
+# A value can be 8 MiB, so take only a few at a time to bound memory.
 _STEP = 16
 _VALUE = itemgetter(1)
 
@@ -28,51 +28,51 @@ class RecordScan(Protocol):
     """A forward scan of a key range, record by record."""
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next records, `count` of them or all that are left; empty only at the true end.
+        """Return the next `count` records, or all that remain; the list is empty only at the end.
 
-        Raises CorruptionError when the data could not be read to its end.
+        Raise CorruptionError if the data cannot be read to its end.
         """
         ...
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
-        """Like `take`, but stops soon after values of `plain_bytes` bytes: for values of any size.
+        """Return up to `count` records, stopping soon after their values total `plain_bytes`.
 
-        Raises CorruptionError when the data could not be read to its end.
+        Raise CorruptionError if the data cannot be read to its end.
         """
         ...
 
     def seek(self, key: bytes) -> None:
-        """Go on at `key` (or behind it), which must lie behind all that was taken."""
+        """Continue at the first key at or after `key`, which must follow all keys already taken."""
         ...
 
 
 class Takes(Protocol):
-    """What gives records in key order, until there are none."""
+    """A source of records in key order; `take` returns an empty list at the end."""
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]: ...
 
 
 class RecordReader(Protocol):
-    """A store's records, wherever it is; see `bkctl.store.db.database.Database`."""
+    """Read access to a local or remote store's records; see `bkctl.store.db.database.Database`."""
 
     def get(self, family: str, key: bytes) -> bytes | None:
-        """The value of one key, or None."""
+        """Return the value of `key` in a column family, or None if the key does not exist."""
         ...
 
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> Takes:
-        """Read `[lower, upper)` of a family, in key order."""
+        """Return a scan of the records of a column family in `[lower, upper)`, in key order."""
         ...
 
 
 class Scan:
-    """A forward scan of one column family; take records from it until it gives none."""
+    """A forward scan of one column family by RocksDB; call `take` until it returns no records."""
 
     def __init__(
         self, family: Rdict, lower: bytes, upper: bytes, readahead: int, error: ErrorOf
     ) -> None:
-        """Read `[lower, upper)` of `family`; `error` says in bkctl's words what RocksDB raises."""
+        """Start a scan of `[lower, upper)`; `error` converts RocksDB exceptions to bkctl errors."""
         self._family, self._error = family, error
         self._lower, self._upper, self._readahead = lower, upper, readahead
         self._last: bytes | None = None
@@ -80,9 +80,9 @@ class Scan:
         self._ended = False
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
-        """The next records, `count` of them or all that are left; empty only at the true end.
+        """Return the next `count` records, or all that remain; the list is empty only at the end.
 
-        Raises CorruptionError when the data could not be read to its end.
+        Raise CorruptionError if the data cannot be read to its end.
         """
         if self._ended:
             return []
@@ -96,9 +96,9 @@ class Scan:
         return records
 
     def take_bounded(self, count: int, plain_bytes: int) -> list[tuple[bytes, bytes]]:
-        """Like `take`, but stops soon after values of `plain_bytes` bytes: for values of any size.
+        """Return up to `count` records, stopping soon after their values total `plain_bytes`.
 
-        Raises CorruptionError when the data could not be read to its end.
+        Raise CorruptionError if the data cannot be read to its end.
         """
         records: list[tuple[bytes, bytes]] = []
         size = 0
@@ -111,7 +111,7 @@ class Scan:
         return records
 
     def seek(self, key: bytes) -> None:
-        """Go on at `key` (or behind it), which must lie behind all that was taken."""
+        """Continue at the first key at or after `key`, which must follow all keys already taken."""
         self._items = self._open(key)
         self._lower, self._last = key, None
         self._ended = False
@@ -139,6 +139,8 @@ class Scan:
                 again.next()
             again.status()
             if again.valid() or (self._last is not None and not at_last):
-                raise CorruptionError("the scan ended before the data did")
+                raise CorruptionError(
+                    "RocksDB's scan ended before the end of the data; an SST file may be corrupt"
+                )
         except Exception as e:  # rocksdict raises nothing narrower
             raise self._error(e) from None

@@ -1,4 +1,4 @@
-"""Reads one run of files on, and decodes what was read of many runs at once."""
+"""Read sorted runs of SST files incrementally, and decode the blocks of many runs at once."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from bkctl.store.scan.decoded_blocks import Stretch, records, sizes_of
 from bkctl.store.scan.table_cache import SortedRun, SstTable, Tables
 
 MAX_TRAILER = (1 << 64) - 1
-# Of runs of which less was read, all is decoded together.
+# Runs with fewer pending bytes than this are decoded together.
 _SMALL = 1 << 20
-# How many plain bytes a stored one comes to, before anything was read.
+# The assumed compression ratio before any block has been read.
 _USUAL_RATIO = 2.0
-# So many times as many bytes as expected are taken.
+# A read stops at this multiple of the expected uncompressed size.
 _SURPRISE = 1.5
-# Of the share of blocks that would just do, so much is kept: records are not spread evenly.
+# Safety factor for the share of blocks to keep, as records are not spread evenly.
 _SAFELY = 0.75
 
 Position = tuple[bytes, int]
-"""Where a record stands in the order of internal keys: (user key, inverted trailer)."""
+"""A record's position in internal key order: (user key, inverted trailer)."""
 
 
 def position(columns: Columns, index: int) -> Position:
-    """Where a record stands."""
+    """Return the position in internal key order of record `index` of a batch."""
     return columns.keys[index], MAX_TRAILER - int(columns.trailers[index])
 
 
 class Cursor:
-    """How far one run is read, of its blocks that can hold keys of `[lower, upper)`.
+    """The read position in one sorted run, within the blocks that overlap `[lower, upper)`.
 
-    What is wanted of it is told by the indexes of its files first, so that a file is asked once for
-    many blocks. `stretches` are those read and not decoded yet, of `size` bytes; those compressed
-    with `reused_codec` as they are stored, too. `taken` bytes were decoded. All records up to
-    `reached` are in what was read, once `read` was called.
+    Reads are planned from the file indexes first, so that one read fetches many blocks. `stretches`
+    are the blocks read but not yet decoded, with `size` uncompressed bytes; those compressed with
+    `reused_codec` are also kept compressed. `taken` counts the decoded bytes. After `read`, all
+    records up to `reached` have been read.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Cursor:
     ) -> None:
         self._tables, self._files = tables, run.files
         self._lower, self._upper, self._reused_codec = lower, upper, reused_codec
-        # The file at hand, and its blocks: the next to read, to plan, and behind the last.
+        # The current file, and its block numbers: next to read, next to plan, and the end.
         self._file = 0
         self._table: SstTable | None = None
         self._block = self._planned = self._stop = 0
@@ -56,19 +56,20 @@ class Cursor:
         self.reached: Position = b"", -1
         self.stretches: list[Stretch] = []
         self.size = self.taken = 0
-        # Where each stretch began: `_file`, `_block` and `_stop` then.
+        # The values of `_file`, `_block` and `_stop` at the start of each entry in `stretches`.
         self._beginnings: list[tuple[int, int, int]] = []
 
     @property
     def goes_on(self) -> bool:
-        """Whether there may be records behind those that were read."""
+        """Whether the run may have more records to read."""
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Have more of one file read, until behind a key; returns about how many plain bytes.
+        """Plan to read the current file past the key `beyond`; return the expected uncompressed
+        size.
 
-        They are from about `least` to `most`, but one block in any case. Without a key to get
-        behind, they are as many as there may be.
+        The size is roughly between `least` and `most` bytes, but at least one block. If `beyond` is
+        None, plan as much as `most` allows.
         """
         table = self._table
         if table is None:
@@ -90,7 +91,7 @@ class Cursor:
         return expected
 
     def read(self) -> None:
-        """Read what was planned, or less where that is more by far than was expected."""
+        """Read the planned blocks, or fewer if they decompress to far more than expected."""
         if self._table is None:
             return
         file = self._files[self._file]
@@ -102,13 +103,13 @@ class Cursor:
             self._tables.open(file).forget()
             self._file += 1
             self._stop = 0
-            # The last separator may lie behind the first key of the next file.
+            # The last index separator may be greater than the first key of the next file.
             self.reached = file.largest_key, -1
-        # Whether it stays open is for `tables` to say.
+        # The table cache decides whether the file stays open.
         self._table = None
 
     def _read_blocks(self, table: SstTable, level: int) -> None:
-        # Records that were flushed have sequence numbers: no block of them serves as it is.
+        # Flushed records have sequence numbers, so their blocks cannot be reused unchanged.
         is_flushed = level == 0 and table.sequence is None
         is_reused = self._reused_codec == table.codec and not is_flushed
         most = int(_SURPRISE * self._stored_bytes * self._ratio)
@@ -122,7 +123,7 @@ class Cursor:
         self.stretches.append(stretch)
 
     def put_back(self, share: float) -> bool:
-        """Keep only a share of the blocks that were read, one at least; whether any go back."""
+        """Keep only `share` of the blocks read (at least one); return whether any were put back."""
         total = sum(map(len, self.stretches))
         count = max(1, int(share * total))
         if count == total:
@@ -140,14 +141,16 @@ class Cursor:
         return True
 
     def let_go(self) -> None:
-        """Forget the stretches, which are decoded."""
+        """Release the blocks that have been decoded."""
         self.stretches, self._beginnings = [], []
         self.taken, self.size = self.taken + self.size, 0
 
     def decode_to(self, first: Position, last: Position) -> None:
-        """Take note of the first and the last record that were decoded; see `decoded`."""
+        """Record the first and last decoded positions; raise CorruptionError if out of order."""
         if self._last is not None and first <= self._last:
-            raise CorruptionError(f"keys are out of order at {first[0].hex().upper()}")
+            raise CorruptionError(
+                f"the SST files are corrupt: keys are out of order at {first[0].hex().upper()}"
+            )
         self._last = last
         self.reached = max(self.reached, last)
 
@@ -155,10 +158,10 @@ class Cursor:
 def decoded(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None, most: int
 ) -> tuple[list[Columns], list[Columns]]:
-    """The records that were read and not decoded yet: pieces in order, and such that are in none.
+    """Decode the cursors' pending blocks; return the sorted batches and the unsorted ones.
 
-    The values of all lie in one buffer, and those of `rest` are moved there. Where records turn out
-    to be more than `most`, blocks are put back. Raises UnreadableError, CorruptionError.
+    All values share one buffer, into which the values of `rest` are also moved. If there are more
+    than `most` records, some blocks are put back. Raise UnreadableError or CorruptionError.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
     if not read:
@@ -187,7 +190,7 @@ def _stretches(cursors: Sequence[Cursor]) -> list[Stretch]:
 def _decode(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int
 ) -> Columns | None:
-    """What was read of some runs, one run behind the other; None if no record is wanted."""
+    """Decode the pending blocks of `cursors`, run after run; return None if no record is wanted."""
     columns, room = _at_most(cursors, suffixes, room, most)
     blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
     for cursor in cursors:
@@ -199,9 +202,9 @@ def _decode(
         stops = np.cumsum(row_counts(columns, room))[np.cumsum(blocks) - 1]
     starts = np.concatenate(([0], stops[:-1]))
     _check_order(columns, starts)
-    there = np.flatnonzero(starts < stops)
-    ends = _positions(columns, starts[there]), _positions(columns, stops[there] - 1)
-    for number, first, last in zip(there.tolist(), *ends, strict=True):
+    nonempty = np.flatnonzero(starts < stops)
+    ends = _positions(columns, starts[nonempty]), _positions(columns, stops[nonempty] - 1)
+    for number, first, last in zip(nonempty.tolist(), *ends, strict=True):
         cursors[number].decode_to(first, last)
     return columns
 
@@ -209,7 +212,7 @@ def _decode(
 def _at_most(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int | None
 ) -> tuple[Columns, PlainBlocks]:
-    """`most` records, or those of a block of each run, and the blocks that they are of."""
+    """Decode up to `most` records, but at least one block per run; return them and their blocks."""
     while True:
         try:
             return records(_stretches(cursors), suffixes, room, most), room
@@ -225,9 +228,9 @@ def _positions(columns: Columns, index: I64) -> list[Position]:
 
 
 def _check_order(columns: Columns, starts: I64) -> None:
-    """See that the records of each run are in the order of internal keys; runs begin at `starts`.
+    """Check that each run's records are in internal key order; the runs start at `starts`.
 
-    Notes whether all keys are distinct and ascend.
+    Set `columns.is_distinct` if all keys are distinct and ascending.
     """
     if columns.is_distinct:
         return
@@ -242,4 +245,6 @@ def _check_order(columns: Columns, starts: I64) -> None:
     out_of_order = np.flatnonzero(~(ascends | newer_first))
     if len(out_of_order):
         key = columns.keys[int(out_of_order[0]) + 1]
-        raise CorruptionError(f"keys are out of order at {key.hex().upper()}")
+        raise CorruptionError(
+            f"the SST files are corrupt: keys are out of order at {key.hex().upper()}"
+        )

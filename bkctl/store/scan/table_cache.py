@@ -1,8 +1,8 @@
-"""The SST files of a pinned view, opened for reading block by block, and kept open a while.
+"""Open the SST files of a store snapshot for block-level reads, and cache the open files.
 
-Which files make up a family comes from the view's MANIFEST; what cannot be read this way (range
-deletions, merge operands, keys in another order than that of their bytes) is refused with
-UnreadableError, and is RocksDB's to read.
+The snapshot's MANIFEST lists the files of each column family. Unsupported features (range
+deletions, merge operands, a comparator that is not bytewise) raise UnreadableError, so that RocksDB
+reads the data instead.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from bkctl.store.datadir.snapshot_files import ViewFiles, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.scan.decoded_blocks import Stretch, UnreadableError
 
-# What is kept of an open file is its index: about 100 bytes a block.
+# An open file keeps its index in memory: about 100 bytes per block.
 _OPEN_TABLES = 512
 _OPEN_BLOCKS = 1 << 17
-# Small files are read whole when they are opened; those opened last keep that.
+# Small files are read entirely when opened; only the most recently opened stay cached.
 _WITH_TAILS = 32
 _GLOBAL_SEQNO_VERSION = 2
 _TAIL_SIZE = 16 << 10
 
 
 class SstTable:
-    """One open SST file: its blocks by key.
+    """An open SST file, with an index to find its data blocks by key.
 
-    `sequence` is the sequence number of all its records, None where each has its own.
+    `sequence` is the sequence number of all its records, or None if each record has its own.
     """
 
     def __init__(self, reader: FileReader, file: LiveFile) -> None:
-        """Open what `reader`, the table's from here on, reads.
+        """Load the file's index, taking ownership of `reader`.
 
-        Raises UnreadableError for what this module does not read, CorruptionError.
+        Raise UnreadableError if the file uses an unsupported feature, or CorruptionError.
         """
         self._reader, self._file = reader, file
         try:
@@ -57,7 +57,7 @@ class SstTable:
             self._reader.close()
             raise
         version = int.from_bytes(sst.properties.user.get(EXTERNAL_VERSION, b""), "little")
-        # Of an ingested file the MANIFEST knows the one sequence number of all its records.
+        # All records of an ingested file share one sequence number, which the MANIFEST stores.
         self.sequence = file.largest_sequence if version >= _GLOBAL_SEQNO_VERSION else None
 
     def close(self) -> None:
@@ -66,7 +66,7 @@ class SstTable:
 
     @property
     def codec(self) -> str:
-        """What the blocks are compressed with, by RocksDB's name."""
+        """RocksDB's name of the codec that compresses the file's blocks."""
         return self._sst.properties.compression_name
 
     def __len__(self) -> int:
@@ -74,78 +74,83 @@ class SstTable:
 
     @cached_property
     def identity(self) -> bytes:
-        """What tells the file from any other: its end has its properties, and when it was made."""
+        """A hash that identifies the file; it covers the properties, including
+        the creation time.
+        """
         size = self._reader.size
         tail = self._reader.read_at(max(0, size - _TAIL_SIZE), min(size, _TAIL_SIZE))
         facts = f"{self._file.number} {size} {self._file.largest_sequence} ".encode()
         return blake2b(facts + tail, digest_size=16).digest()
 
     def forget(self) -> None:
-        """Keep nothing but the index: what was read ahead is not wanted for now."""
+        """Drop the readahead buffer, keeping only the index in memory."""
         self._sst.forget()
 
     def forget_tail(self) -> None:
-        """Keep no part of the file from when it was opened."""
+        """Drop the end of the file that was cached when it was opened."""
         self._sst.forget_tail()
 
     def blocks(self, lower: bytes, upper: bytes) -> tuple[int, int]:
-        """The numbers of the blocks that can hold keys of `[lower, upper)`, and others beside."""
+        """Return the range (first, stop) of block numbers that can have keys in
+        `[lower, upper)`.
+        """
         first = bisect_left(self._separators, lower)
-        # No key of a block is above its separator, nor below the one of the block before.
+        # A block's keys are at most its separator, and at least the previous block's separator.
         stop = bisect_left(self._separators, upper, first) + 1
         return first, min(stop, len(self))
 
     def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
-        """Where to stop before `stop`: behind a block that reaches `beyond`, or `most` bytes.
+        """Return the block number, at most `stop`, at which a read from block `first` should end.
 
-        Bytes count as they are stored; `least` of them are taken wherever they reach.
+        The read ends after the block that reaches the key `beyond`, but covers at least `least` and
+        at most `most` compressed bytes.
         """
-        offsets, begun = self._offsets, self._offsets[first]
+        offsets, start = self._offsets, self._offsets[first]
         if beyond is not None:
-            enough = bisect_right(offsets, begun + least, first + 1, stop) - 1
+            enough = bisect_right(offsets, start + least, first + 1, stop) - 1
             stop = min(bisect_left(self._separators, beyond, enough, stop) + 1, stop)
-        return bisect_right(offsets, begun + most, first + 1, stop)
+        return bisect_right(offsets, start + most, first + 1, stop)
 
     def stored_bytes(self, first: int, stop: int) -> int:
-        """The size of blocks `[first, stop)`, at least one, as the file has them."""
+        """Return the on-disk size of the non-empty block range `[first, stop)`."""
         return self._offsets[stop - 1] + self._sizes[stop - 1] - self._offsets[first]
 
     def separator(self, block: int) -> bytes:
-        """No key of the block is above it, nor one of the next block below."""
+        """Return the block's index key: at least its last key, at most the next block's first."""
         return self._separators[block]
 
     def block_of(self, key: bytes) -> int | None:
-        """The number of the one block that can hold `key`'s newest record."""
+        """Return the number of the block that can hold the newest record of `key`, or None."""
         block = bisect_left(self._separators, key)
         return block if block < len(self._separators) else None
 
     def offset_of(self, block: int) -> int:
-        """Where the block lies in the file."""
+        """Return the block's byte offset in the file."""
         return self._offsets[block]
 
     def stored_size(self, block: int) -> int:
-        """The block's size as stored, in bytes."""
+        """Return the block's on-disk size in bytes."""
         return self._sizes[block]
 
     def read(self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False) -> Stretch:
-        """The blocks `[first, stop)`, or fewer, one at least, where they reach `plain_bytes`.
+        """Read blocks `[first, stop)`, stopping early (after at least one) at `plain_bytes`.
 
-        See `SstReader.fetch_blocks`. Raises CorruptionError, StorageError.
+        See `SstReader.fetch_blocks`. Raise CorruptionError or StorageError on failure.
         """
-        # Blocks are hardly ever larger as stored than plain.
+        # A block is almost never larger on disk than uncompressed.
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
         handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
         blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=for_reuse)
         return Stretch(blocks, self.sequence)
 
     def read_single(self, numbers: Sequence[int], plain_bytes: int) -> Stretch:
-        """As `read`, of single blocks, by their ascending numbers."""
+        """Read the blocks with the ascending `numbers`, stopping early at `plain_bytes`."""
         handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
         return Stretch(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
 
 
 def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:
-    """(separators, offsets, sizes) of all data blocks."""
+    """Return the separators, offsets and sizes of all data blocks."""
     separators: list[bytes] = []
     offsets, sizes = array("Q"), array("Q")
     shape = sst.properties.index
@@ -160,23 +165,30 @@ def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:
 def _check_readable(sst: SstReader) -> None:
     properties = sst.properties
     if not properties.is_bytewise:
-        raise UnreadableError(f"{sst.name}: keys are in the order of {properties.comparator}")
+        raise UnreadableError(
+            f"{sst.name}: cannot read the SST file directly: it uses the unsupported "
+            f"comparator {properties.comparator}"
+        )
     if properties.num_range_deletions or RANGE_DELETIONS in sst.meta_blocks:
-        raise UnreadableError(f"{sst.name}: holds range deletions")
+        raise UnreadableError(
+            f"{sst.name}: cannot read the SST file directly: it holds range deletions"
+        )
     if properties.num_merge_operands:
-        raise UnreadableError(f"{sst.name}: holds merge operands")
+        raise UnreadableError(
+            f"{sst.name}: cannot read the SST file directly: it holds merge operands"
+        )
 
 
 class SortedRun(Struct, frozen=True):
-    """Files of one family whose keys do not overlap, in key order."""
+    """Non-overlapping SST files of one column family, in key order."""
 
     files: tuple[LiveFile, ...]
 
 
-def _apart(files: Iterable[LiveFile]) -> list[SortedRun]:
-    """As few runs as files come to that may overlap: each goes behind one that ends before it."""
+def _group_into_runs(files: Iterable[LiveFile]) -> list[SortedRun]:
+    """Group possibly overlapping files into as few sorted runs as possible."""
     runs: list[list[LiveFile]] = []
-    # By the last key of each run: the one that ends first comes first.
+    # A heap of the runs by their last key.
     ends: list[tuple[bytes, int]] = []
     for file in sorted(files, key=lambda file: file.smallest_key):
         if ends and ends[0][0] < file.smallest_key:
@@ -190,17 +202,17 @@ def _apart(files: Iterable[LiveFile]) -> list[SortedRun]:
 
 
 class Tables:
-    """The files of a view, by family; open ones are kept, the last used ones longest."""
+    """The SST files of a store snapshot by column family, with an LRU cache of open files."""
 
     def __init__(self, db_dir: Path, files: ViewFiles | None = None) -> None:
-        """Nothing is read before the first `runs`; `files` opens files, if not as `db_dir` says."""
+        """Set up lazy access to `db_dir`; `files` overrides how its files are opened."""
         self.db_dir = db_dir
         self._view_files = files
         self._state: ManifestState | None = None
         self._files: dict[str, list[LiveFile]] | None = None
         self._open: OrderedDict[int, SstTable] = OrderedDict()
         self._with_tails: deque[SstTable] = deque()
-        # Those of the open files' indexes.
+        # The total number of blocks in the indexes of the open files.
         self._blocks = 0
 
     def close(self) -> None:
@@ -212,7 +224,7 @@ class Tables:
         self._blocks = 0
 
     def state(self) -> ManifestState:
-        """What the MANIFEST adds up to; raises CorruptionError, OSError."""
+        """Return the parsed MANIFEST; raise CorruptionError or OSError if it cannot be read."""
         if self._state is None:
             path = own_manifest(self.db_dir)
             with self.view().open(path.name) as log:
@@ -220,7 +232,7 @@ class Tables:
         return self._state
 
     def files(self) -> dict[str, list[LiveFile]]:
-        """All files by family, as the MANIFEST has them; raises CorruptionError, OSError."""
+        """Return the live SST files by column family; raise the errors of `state`."""
         if self._files is None:
             state = self.state()
             self._files = {name: [] for name in state.families}
@@ -229,19 +241,22 @@ class Tables:
         return self._files
 
     def runs(self, family: str, lower: bytes, upper: bytes) -> list[SortedRun]:
-        """The family's files with keys in `[lower, upper)`: levels, and what level 0 comes to."""
+        """Return a column family's files that overlap `[lower, upper)`, as sorted runs.
+
+        Each level is one run, except level 0, which may need several.
+        """
         levels: dict[int, list[LiveFile]] = {}
         for file in self.files().get(family, []):
             if file.smallest_key < upper and file.largest_key >= lower:
                 levels.setdefault(file.level, []).append(file)
-        runs = _apart(levels.pop(0, []))
+        runs = _group_into_runs(levels.pop(0, []))
         for level in levels.values():
             level.sort(key=lambda file: (file.smallest_key, file.largest_key))
             runs.append(SortedRun(tuple(level)))
         return runs
 
     def open(self, file: LiveFile) -> SstTable:
-        """The file, opened or still open; a later call may close it again."""
+        """Return the open table for `file`; a later call may evict and close it."""
         table = self._open.get(file.number)
         if table is None:
             table = SstTable(self.view().open(file.name), file)
@@ -263,7 +278,7 @@ class Tables:
         return table
 
     def view(self) -> ViewFiles:
-        """Opens the files of the view."""
+        """Return the object that opens, and if necessary decrypts, the snapshot's files."""
         if self._view_files is None:
             self._view_files = ViewFiles(self.db_dir)
         return self._view_files

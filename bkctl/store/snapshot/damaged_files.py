@@ -1,10 +1,10 @@
-"""Makes a view readable whose store has damaged SST files, and says which keys that costs.
+"""Make the snapshot of a store with corrupt SST files readable, and report the lost key ranges.
 
-    missing, cut short, or its index damaged    the file is taken out of the view's MANIFEST
-    data blocks or filters damaged              a copy stands for it (`bkctl.sst.check.salvage`)
+    file missing or truncated, or index corrupt   removed from the snapshot's MANIFEST
+    data blocks or filters corrupt                replaced by a copy (`bkctl.sst.check.salvage`)
 
-What is lost may have been newer than what other files have of the same keys, or a deletion. So a
-family's keys are lost as soon as a damaged block could have held a record of them.
+A lost record may be a deletion, or newer than the records of the same key in other files. A key
+therefore counts as lost whenever a corrupt block could have contained it.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 _REGIONS = "raft"
 _PIECE, _PAGE = 1 << 20, 4096
-_DATA, _BEHIND_DATA = b"z", b"{"
+_DATA, _DATA_END = b"z", b"{"
 
 
 class LostKeys(Struct, frozen=True):
-    """Stored keys `[lower, upper)` of a family that nothing is known of; `why` names the file.
+    """A range `[lower, upper)` of stored keys lost to corruption; `why` names the corrupt file.
 
-    With `only_values` the records are there, and those lack their values that lead to a lost file.
+    With `only_values`, the records exist, but the values stored in a lost blob file are missing.
     """
 
     family: str
@@ -40,17 +40,17 @@ class LostKeys(Struct, frozen=True):
 
 
 def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
-    """What blob files cost that could not be opened, and why."""
+    """Yield the key ranges affected by blob files that could not be opened."""
     for file, why in blobs.items():
-        # A file of an old Titan may not tell its keys: it can hold any.
-        upper = file.largest_key + b"\0" if file.largest_key else _BEHIND_DATA
+        # An old Titan version may not record a file's key range, so it could hold any key.
+        upper = file.largest_key + b"\0" if file.largest_key else _DATA_END
         yield LostKeys(BLOB_FAMILY, file.smallest_key or _DATA, upper, why, only_values=True)
 
 
 def _make_readable(view: PinnedView, name: str) -> None:
-    """Have a copy of a file, with zeros in it, where the disk cannot read some places of it.
+    """If parts of a file have I/O errors, replace it with a copy that has zeros there.
 
-    Its records have checksums: those that lie there will be found out.
+    Record checksums later detect the records that were in those parts.
     """
     with FileReader(view.db_dir / name) as reader:
         if all(_readable(reader, at, _PIECE) for at in range(0, reader.size, _PIECE)):
@@ -60,17 +60,17 @@ def _make_readable(view: PinnedView, name: str) -> None:
 
 
 def _readable(reader: FileReader, offset: int, length: int) -> bytes:
-    """What a place holds; nothing where it cannot be read."""
+    """Return `length` bytes at `offset`, or b"" on an I/O error."""
     with contextlib.suppress(StorageError):
         return reader.read_at(offset, length)
     return b""
 
 
 def heal(view: PinnedView) -> tuple[LostKeys, ...]:
-    """Read all files of the view, and take out of it what is damaged; say what is lost.
+    """Check all files of a store snapshot, remove corrupt parts, and return the lost key ranges.
 
-    Raises CorruptionError where it is what the store knows of its regions, StorageError where
-    there is no room for copies of damaged files.
+    Raise CorruptionError if Region metadata is lost, and StorageError if there is no space for the
+    repaired copies.
     """
     lost: list[LostKeys] = []
     dropped: list[LiveFile] = []
@@ -84,9 +84,8 @@ def heal(view: PinnedView) -> tuple[LostKeys, ...]:
         lost += found
         if found and file.family == _REGIONS:
             raise CorruptionError(
-                f"{found[0].why}; the store kept there what it knows of its regions, without "
-                "which none of them can be told from what is out of date: nothing can be "
-                "salvaged"
+                f"{found[0].why}; this file held the store's Region metadata, without which "
+                "current data cannot be distinguished from stale data, so nothing can be salvaged"
             )
     if dropped:
         view.drop_files(dropped)
@@ -96,8 +95,11 @@ def heal(view: PinnedView) -> tuple[LostKeys, ...]:
 
 
 def _heal_file(view: PinnedView, file: LiveFile) -> Iterator[LostKeys]:
-    """Replace a file if some blocks are damaged; CorruptionError where all of it is lost."""
-    # It brings numpy, which a look at a store does not need.
+    """Replace an SST file that has corrupt blocks with a repaired copy; yield the lost ranges.
+
+    Raise CorruptionError if the entire file is lost.
+    """
+    # Imported late: it loads NumPy, which inspecting a store does not need.
     from bkctl.sst.check.salvage import Patch, find_damage
 
     if file.name in view.lost:

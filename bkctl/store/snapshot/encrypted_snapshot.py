@@ -1,17 +1,17 @@
-"""A pinned view of a store that is encrypted at rest: nothing of it is plain on any disk.
+"""Snapshot a store that is encrypted at rest, without writing any plaintext to disk.
 
-    bkctl-view-…/db/     on disk, as `view` shows it; in it
-      000014.sst         link to an open file of the store, encrypted as it is there
-      titandb/           links to blob files, which are so, too
-      MANIFEST-000005    copy, encrypted as in the store, or with a key of the view's own
-      000021.log         copy, encrypted as in the store; gone once it is replayed
-      000031.sst         what logs were replayed into, encrypted with a key of the view's own
-      KEYS               link to a file in memory: what each file is encrypted with (`view_files`)
-    bkctl-memory-…/      in memory: where RocksDB replays a piece of the logs, gone after that
+    bkctl-view-…/db/     on disk, as described in `snapshot`
+      000014.sst         link to an open, encrypted file of the store
+      titandb/           links to encrypted blob files
+      MANIFEST-000005    copy, encrypted as in the store or with the snapshot's own key
+      000021.log         copy, encrypted as in the store; removed after replay
+      000031.sst         result of WAL replay, encrypted with the snapshot's own key
+      KEYS               link to an in-memory file with each file's key (`snapshot_files`)
+    bkctl-memory-…/      on a tmpfs: where RocksDB replays one chunk of the WAL; then removed
 
-RocksDB cannot read such a view; bkctl's own readers decrypt what they read (`encrypted_database`).
-RocksDB replays the logs all the same, a piece of them at a time (`log_pieces`), in memory: of a
-store with large logs, no more than a piece and what it is replayed into is there at a time.
+RocksDB cannot read such a snapshot, so bkctl's own readers decrypt it (`encrypted_database`).
+RocksDB still replays the WAL, in memory and one chunk at a time (`log_pieces`), so that even a
+large WAL needs memory for only one chunk and its resulting SST files.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from bkctl.store.titan.log_entries import with_marked_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 _MAGIC_SIZE = 8
-# So that what a family has in a piece is one file, most often.
+# Chosen so that a chunk usually produces one SST file per column family.
 _PIECE = 3 * FLUSH_BUFFER // 4
 
 
 class EncryptedView(PinnedView):
-    """The view of an encrypted store; the files of its folder are to be opened with `ViewFiles`."""
+    """A snapshot of an encrypted store; its files must be opened with `ViewFiles`."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class EncryptedView(PinnedView):
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """Raises SourceError, too, where the store's keys cannot be had."""
+        """Create the snapshot like PinnedView; also raise SourceError if keys are unavailable."""
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
         self._work_dir, self._is_cancelled = work_dir, is_cancelled
@@ -74,18 +74,18 @@ class EncryptedView(PinnedView):
         self._in_memory.clear()
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """The file is in memory."""
+        """Add an in-memory file to the snapshot directory and return its path."""
         path = self.folder / name
         self._put(path, content)
         return path
 
     @contextmanager
     def replaying(self) -> Iterator[Path]:
-        """The store's own logs are replayed here."""
+        """Replay the WAL, yield the directory for further replay, then load the added files."""
         if self.has_wal:
             self._flush()
         yield self.db_dir
-        self._take_in()
+        self._load_added_keys()
         self._read_state()
 
     def _flush(self) -> None:
@@ -114,8 +114,8 @@ class EncryptedView(PinnedView):
         except CorruptionError as e:
             raise CorruptionError(f"{self.source / path.name}: {e}") from None
 
-    def _take_in(self) -> None:
-        """Know of files that another process has added."""
+    def _load_added_keys(self) -> None:
+        """Load the encryption keys of files that another process added to the snapshot."""
         added = take_added(self.db_dir)
         for name, iv in added.items():
             self._keys[name] = FileKey(self._own_cipher, iv)
@@ -125,8 +125,8 @@ class EncryptedView(PinnedView):
     def _find_keys(
         self, manifest: NamedManifest, state: ManifestState, logs: Sequence[OpenLog]
     ) -> None:
-        # Files' entries in the dictionary go after the files, so none of those that the MANIFESTs
-        # name is missing if these have not changed by the time this has been done.
+        # TiKV removes a dictionary entry only after its file, so no entry is missing as long as the
+        # MANIFESTs have not changed by the end of this method.
         self._at_rest.refresh()
         self._keys = {} if manifest.key is None else {manifest.path.name: manifest.key}
         for file in state.live_files:
@@ -144,7 +144,7 @@ class EncryptedView(PinnedView):
             self._find_log_key(log)
 
     def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> None:
-        """Find the key of a file of the store, which has that name in the view."""
+        """Look up the key of the store file `path`, and record it under its snapshot `name`."""
         key = self._at_rest.key_of(path)
         if key is not None:
             self._keys[name] = key
@@ -152,20 +152,21 @@ class EncryptedView(PinnedView):
             raise no_entry(self._at_rest, path, what)
 
     def _find_log_key(self, log: OpenLog) -> None:
-        """Refuse a log that is not what its entry says: it would be taken for a torn, empty one."""
+        """Look up a WAL file's key and check that it decrypts, so it is not mistaken for empty."""
         key = self._at_rest.key_of(log.path)
         head = pieces_of(log.descriptor, min(log.size, BLOCK_SIZE), key)
         begins = beginning(b"".join(head))
         is_plain = begins not in (Beginning.CUT, Beginning.DAMAGED)
-        self._find_key(log.path, log.path.name, "log", is_plain=is_plain)
+        self._find_key(log.path, log.path.name, "WAL file", is_plain=is_plain)
         if begins is Beginning.DAMAGED and not self._point_in_time:
             raise CorruptionError(
-                f"{log.path}: does not begin with a log's record when decrypted: it is damaged; "
-                "--recovery point-in-time takes what lies before the damage, as TiKV would"
+                f"{log.path}: the write-ahead log is corrupt: it does not start with a valid "
+                "record after decryption; use --recovery point-in-time to read only the writes "
+                "before the corruption, as TiKV would"
             )
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """It is encrypted with a key of the view's own."""
+        """Replace a file of the snapshot with `pieces`, encrypted with the snapshot's own key."""
         key = FileKey(self._own_cipher, new_iv())
         self.put_file(name, map(key.cipher.at(key.iv, 0).update, pieces))
         self._keys[name] = key
@@ -185,12 +186,14 @@ class EncryptedView(PinnedView):
         self._put(folder / KEYS, [encode_keys({**keys, OWN: own})])
 
     def _put(self, link: Path, chunks: Iterable[bytes]) -> None:
-        """Have a link to a file in memory; one that was there before gives way."""
+        """Write `chunks` to an in-memory file and point `link` at it, replacing any earlier one."""
         file = MemoryFile(chunks)
         link.unlink(missing_ok=True)
         if (before := self._in_memory.pop(link, None)) is not None:
             before.close()
         self._in_memory[link] = file
         if not file.path.exists():
-            raise SourceError("an encrypted store cannot be read without /proc; mount it")
+            raise SourceError(
+                "cannot read an encrypted store without /proc; mount /proc and try again"
+            )
         link.symlink_to(file.path)

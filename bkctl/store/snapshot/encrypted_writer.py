@@ -1,14 +1,14 @@
-"""Adds files of a view's own to a view of an encrypted store, encrypted with the view's own key.
+"""Add SST files to an encrypted store's snapshot, encrypted with the snapshot's own key.
 
-What is to be in them are write-ahead logs, cut into pieces that RocksDB can replay in little
-memory, one after the other:
+The files come from the WAL, which is split into chunks that RocksDB replays one after another in
+little memory:
 
-    logs of the store       000021.log   | 000022.log              | 000023.log
-    folder of one piece     MANIFEST-000001 CURRENT  000021.log  000022.log (its beginning)
-    and of the next         MANIFEST-000001 CURRENT  000022.log (the rest)  000023.log
+    the store's WAL files   000021.log   | 000022.log              | 000023.log
+    directory of a chunk    MANIFEST-000001 CURRENT  000021.log  000022.log (its start)
+    and of the next chunk   MANIFEST-000001 CURRENT  000022.log (the rest)  000023.log
 
-The MANIFEST has the store's column families and no file, so that nothing else of the store is
-needed. Logs keep their numbers: by these RocksDB knows what of a log some family has in files.
+The MANIFEST lists the store's column families but no files, so nothing else from the store is
+needed. WAL files keep their numbers, from which RocksDB knows which records are already flushed.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
 from bkctl.store.format.manifest_writer import of_families, with_files
 
-# What RocksDB sets aside for its own files.
+# Space reserved for RocksDB's own files.
 _REPLAY_SPARE = 16 << 20
 _MANIFEST = "MANIFEST-000001"
 
 
 class LogPiece(Struct, frozen=True):
-    """Write batches by the numbers of their logs, in order; `size` bytes of them."""
+    """A chunk of the WAL: write batches by WAL file number, in order, totalling `size` bytes."""
 
     batches: dict[int, list[bytes]]
     size: int
 
     def write(self, folder: Path, state: ManifestState) -> None:
-        """Make it a RocksDB, with the families of `state`, in an empty folder; OSError."""
+        """Write the chunk to an empty directory as a RocksDB with the column families of `state`.
+
+        Raise OSError on failure.
+        """
         (folder / _MANIFEST).write_bytes(b"".join(of_families(state, max(self.batches) + 1)))
         (folder / "CURRENT").write_text(f"{_MANIFEST}\n")
         for number, batches in self.batches.items():
@@ -51,9 +54,9 @@ class LogPiece(Struct, frozen=True):
 
 
 def log_pieces(logs: Iterable[tuple[int, Iterable[bytes]]], size: int) -> Iterator[LogPiece]:
-    """Cut logs, each with its number and its batches, into pieces of `size` bytes or a little more.
+    """Split WAL files, given as (number, write batches), into chunks of about `size` bytes.
 
-    A piece ends with the batch that fills it; no batch is split.
+    A chunk ends with the write batch that fills it; batches are never split.
     """
     batches: dict[int, list[bytes]] = {}
     so_far = 0
@@ -69,10 +72,10 @@ def log_pieces(logs: Iterable[tuple[int, Iterable[bytes]]], size: int) -> Iterat
 
 
 class EncryptedWriter:
-    """Writes into the folder of a view.
+    """Writes encrypted SST files and an updated MANIFEST into a store snapshot.
 
-    `keys` are those of its files, and are kept up to date; `cipher` encrypts new files. `manifest`
-    is the store's MANIFEST, for messages; `state` tells what is in the view.
+    `keys` maps the snapshot's files to their keys and is updated in place. `cipher` encrypts new
+    files. `manifest` is the store's MANIFEST, for messages, and `state` is the snapshot's state.
     """
 
     def __init__(
@@ -91,14 +94,14 @@ class EncryptedWriter:
     def replay(
         self, piece: LogPiece, flush: Callable[[Path], None]
     ) -> tuple[tuple[LiveFile, ...], int]:
-        """Replay a piece of the logs into new files; give those, and its last sequence number.
+        """Replay a WAL chunk into new SST files; return the files and the last sequence number.
 
-        `flush` has RocksDB replay what is in a folder. They count once they are added (`add`).
-        Raises CorruptionError where RocksDB cannot, StorageError where there is no memory or room.
+        `flush` makes RocksDB replay a directory. The files become visible only after `add`. Raise
+        CorruptionError if replay fails, and StorageError if memory or disk space runs out.
         """
-        # Once as a log, and once, with what frames the records, as files.
+        # The data is stored twice: as a WAL and, with record overhead, as SST files.
         needed = 5 * piece.size // 2 + _REPLAY_SPARE
-        # Beside the view, if that is in memory.
+        # Prefer the snapshot's parent directory, if it is on a tmpfs.
         with memory_folder(self._db_dir.parents[1], needed) as folder:
             with making_files(folder):
                 piece.write(folder, self.state)
@@ -109,7 +112,7 @@ class EncryptedWriter:
             return files, made.last_sequence
 
     def add(self, files: Sequence[LiveFile], last_sequence: int) -> None:
-        """Have the view's MANIFEST tell of these files, too, and need no log any more."""
+        """Add `files` to the snapshot's MANIFEST and mark all WAL files as no longer needed."""
         state = structs.replace(self.state, last_sequence=last_sequence)
         path = own_manifest(self._db_dir)
         with open_plain(path, self._keys.get(path.name)) as before, making_files(self._db_dir):
@@ -121,7 +124,7 @@ class EncryptedWriter:
             self.state = read_manifest(read_blocks(after.read_at, after.size), self._manifest)
 
     def _take_over(self, folder: Path, file: LiveFile) -> LiveFile:
-        """Encrypt a file on its way out of memory."""
+        """Encrypt an SST file from the tmpfs into the snapshot, under a new file number."""
         own = structs.replace(file, number=next(self._numbers))
         target = self._db_dir / own.name
         with making_files(target), FileReader(folder / file.name) as plain:
@@ -131,7 +134,7 @@ class EncryptedWriter:
 
 
 def write_encrypted(path: Path, content: Iterable[bytes], cipher: Cipher) -> FileKey:
-    """Write a new file, encrypted with an IV of its own; OSError."""
+    """Write a new file encrypted with a fresh IV and return its key; raise OSError on failure."""
     key = FileKey(cipher, new_iv())
     context = cipher.at(key.iv, 0)
     with path.open("xb") as out:

@@ -1,16 +1,16 @@
-"""Pins the files of a store, or of its titandb: open from one moment on, and linked from then.
+"""Hold a consistent set of a store's SST and blob files open, and link them into a snapshot.
 
-    db/ and db/titandb/     of the store           of the view
+    db/ and db/titandb/     in the store           in the snapshot
       CURRENT                 names the MANIFEST
       MANIFEST-000005         names the files
       000014.sst 000002.blob                         links to the open files
 
-The files are right if the MANIFEST was the same from before it was read until all were open: until
-it changes, no file that it needs may go.
+The set is consistent if the MANIFEST did not change from before it was read until all files were
+open, because no file is deleted while the MANIFEST still needs it.
 
-Titan adds a file to its MANIFEST before RocksDB has an index that leads there, and takes it out
-once nothing does. So blob files are right for a state of RocksDB if Titan's MANIFEST was the same
-from before RocksDB's was read until all of that state was opened.
+Titan adds a blob file to its MANIFEST before RocksDB has a blob index that points to it, and
+removes it once none does. The blob files therefore match a RocksDB state if Titan's MANIFEST did
+not change from before RocksDB's was read until all files of that state were open.
 """
 
 from __future__ import annotations
@@ -41,34 +41,37 @@ if TYPE_CHECKING:
 
 
 class NamedManifest:
-    """The MANIFEST that CURRENT names in a folder of a store, as it is when it is `opened`.
+    """The MANIFEST named by a directory's CURRENT file, as of the call of `opened`.
 
-    `key` is what it is encrypted with; None where it is plain.
+    `key` is its encryption key, or None if it is not encrypted.
     """
 
     def __init__(self, folder: Path, at_rest: AtRest | None) -> None:
-        """Read CURRENT; `at_rest` is the store's, if it is encrypted.
+        """Read CURRENT; `at_rest` holds the dictionaries of an encrypted store.
 
-        Raises CorruptionError, SourceError.
+        Raise CorruptionError or SourceError if CURRENT cannot be read.
         """
         self._folder, self._at_rest = folder, at_rest
-        self._said = current(folder)
-        self.path = folder / manifest_name(self._plain(self._said), folder)
+        self._current_content = current(folder)
+        self.path = folder / manifest_name(self._plain(self._current_content), folder)
         self.size = -1
         self.key: FileKey | None = None
 
-    def _plain(self, said: bytes) -> bytes:
+    def _plain(self, content: bytes) -> bytes:
         if self._at_rest is None:
-            return said
+            return content
         self._at_rest.refresh()
         key = self._at_rest.key_of(self._folder / "CURRENT")
-        # TiKV up to 5.0 encrypted it; a later one writes it plain, whatever is noted of it.
-        plain = said if key is None else key.crypt(said, 0)
-        return plain if plain.startswith(b"MANIFEST-") else said
+        # TiKV up to 5.0 encrypts CURRENT; later versions do not, whatever the dictionary says.
+        plain = content if key is None else key.crypt(content, 0)
+        return plain if plain.startswith(b"MANIFEST-") else content
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[int]:
-        """Its descriptor; raises CorruptionError, too, where it is neither encrypted nor plain."""
+        """Open the MANIFEST and yield its file descriptor.
+
+        Raise CorruptionError if it is missing, or has no key and is not valid plaintext.
+        """
         with opened_manifest(self.path) as (descriptor, self.size):
             if self._at_rest is not None:
                 self._at_rest.refresh()
@@ -79,37 +82,40 @@ class NamedManifest:
             yield descriptor
 
     def blocks(self, descriptor: int) -> Iterator[bytes]:
-        """What it holds as blocks of a log."""
+        """Yield the MANIFEST's decrypted contents as log blocks."""
         for piece in pieces_of(descriptor, self.size, self.key):
             yield from blocks_of(piece)
 
     def moved_on(self) -> bool:
-        """Whether there is another one, or more in it, than when it was opened."""
-        return current(self._folder) != self._said or size_of(self.path) != self.size
+        """Return whether the MANIFEST has been replaced or has grown since it was opened."""
+        return current(self._folder) != self._current_content or size_of(self.path) != self.size
 
 
 def no_entry(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
-    """The error of a file that is not plain, and that file.dict does not know."""
+    """Return the error for a file that is not valid plaintext and has no entry in file.dict."""
     return CorruptionError(
-        f"{path}: is no plain {what}, and {at_rest.path} has no entry for it: one of the "
-        "two is damaged, or from another moment"
+        f"{path}: not a valid unencrypted {what}, and {at_rest.path} has no entry for it: one of "
+        "the two files is corrupt, or they were copied at different times"
     )
 
 
 class HeldFiles:
-    """Files of a folder of the store that are held open, by their names."""
+    """The files of one store directory that are held open, by name."""
 
     def __init__(self, folder: Path, *, salvages: bool) -> None:
-        """With `salvages` it is no error if a file is missing, or of another size: it is `lost`."""
+        """Start empty; with `salvages`, missing or wrong-sized files go to `lost` instead of
+        raising.
+        """
         self._folder, self._salvages = folder, salvages
         self._descriptors: dict[str, int] = {}
         self.lost: dict[str, str] = {}
-        """Those that could not be opened, and why."""
+        """The reason for each file that could not be opened, by file name."""
 
     def hold(self, wanted: Mapping[str, tuple[int, str]]) -> None:
-        """Open these, and let others go; each has its size, and what says so.
+        """Open the `wanted` files and close all others.
 
-        Raises CorruptionError for what is missing or of another size, SourceError.
+        `wanted` maps each name to its expected size and a description of its MANIFEST entry. Raise
+        CorruptionError if a file is missing or has another size, SourceError if it is unreadable.
         """
         for name in self._descriptors.keys() - wanted.keys():
             os.close(self._descriptors.pop(name))
@@ -124,42 +130,45 @@ class HeldFiles:
                     self.lost[name] = str(e)
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Some bytes of a file, as they are."""
+        """Return `length` raw, undecrypted bytes at `offset` of an open file."""
         return os.pread(self._descriptors[name], length, offset)
 
     def link_into(self, folder: Path) -> None:
-        """Make a link to each; raises OSError, SourceError."""
+        """Create a link in `folder` to each open file; raise OSError or SourceError on failure."""
         for name, descriptor in self._descriptors.items():
             link_open(folder / name, descriptor, self._folder / name)
 
     def close(self) -> None:
-        """Let them go; may be called twice."""
+        """Close all files; safe to call twice."""
         self.hold({})
 
 
 class BlobPins:
-    """The blob files of the store in `db_dir`; none where it has no Titan."""
+    """Holds open the Titan blob files of the store in `db_dir`, if it has any."""
 
     def __init__(
         self, db_dir: Path, at_rest: AtRest | None, *, point_in_time: bool, salvages: bool
     ) -> None:
-        """Nothing is read yet; `point_in_time` is as for `PinnedView`, `salvages` for HeldFiles."""
+        """Store the arguments; see PinnedView for `point_in_time` and HeldFiles for `salvages`."""
         self.folder = db_dir / FOLDER
         self._at_rest, self._point_in_time = at_rest, point_in_time
         self._manifest: NamedManifest | None = None
         self.held = HeldFiles(self.folder, salvages=salvages)
         self.files: tuple[BlobFileMeta, ...] = ()
-        """The files that are pinned."""
+        """The blob files that are held open."""
         self.lost: dict[BlobFileMeta, str] = {}
-        """Those that could not be, and why."""
+        """The reason for each blob file that could not be opened."""
 
     def pin(self) -> bool:
-        """Open what Titan's MANIFEST names now; False where Titan moved on meanwhile.
+        """Open the blob files in Titan's MANIFEST; return False if the MANIFEST changed meanwhile.
 
-        Raises CorruptionError for what is damaged, missing or of another size, SourceError.
+        Raise CorruptionError if a file is corrupt, missing or has the wrong size, and SourceError
+        if it cannot be read.
         """
         named: tuple[BlobFileMeta, ...] = ()
-        self._manifest = NamedManifest(self.folder, self._at_rest) if self._is_there() else None
+        self._manifest = (
+            NamedManifest(self.folder, self._at_rest) if self._has_titan_files() else None
+        )
         try:
             if self._manifest is not None:
                 with self._manifest.opened() as descriptor:
@@ -169,9 +178,9 @@ class BlobPins:
                         torn_tail_ok=self._point_in_time,
                     )
             allow_descriptors(len(named), self.folder, "blob files")
-            said = "titandb's MANIFEST names it"
+            content = "titandb's MANIFEST lists this file"
             self.held.hold(
-                {file.name: (file.size, f"{said} ({file.size} bytes)") for file in named}
+                {file.name: (file.size, f"{content} ({file.size} bytes)") for file in named}
             )
         except CorruptionError:
             if self.moved_on():
@@ -183,20 +192,20 @@ class BlobPins:
         return not self.moved_on()
 
     def moved_on(self) -> bool:
-        """Whether Titan changed its set of files since `pin`."""
-        return self._is_there() if self._manifest is None else self._manifest.moved_on()
+        """Return whether Titan's set of files has changed since `pin`."""
+        return self._has_titan_files() if self._manifest is None else self._manifest.moved_on()
 
     def link_into(self, view_dir: Path) -> None:
-        """Make the links, in a folder of its own, which is there only if the store has a titandb.
+        """Link the blob files into a new titandb/ in `view_dir`, if the store uses Titan.
 
-        Raises OSError, SourceError.
+        Raise OSError or SourceError on failure.
         """
         if self._manifest is not None:
             (view_dir / FOLDER).mkdir()
             self.held.link_into(view_dir / FOLDER)
 
-    def _is_there(self) -> bool:
-        """Whether there is a CURRENT, or a blob file that lacks one."""
+    def _has_titan_files(self) -> bool:
+        """Return whether titandb has a CURRENT file or any blob file."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             names = os.listdir(self.folder)
             return "CURRENT" in names or any(name.endswith(".blob") for name in names)

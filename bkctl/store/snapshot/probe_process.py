@@ -1,7 +1,7 @@
-"""Asks RocksDB about a view in a process of its own.
+"""Query a store snapshot with RocksDB in a subprocess.
 
-What is in a store's files can make RocksDB crash. That then ends the helper, and an error names the
-store: the command itself goes on, or says so.
+Corrupt files can crash RocksDB. A crash then ends only the subprocess, and the command receives an
+error that names the store.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from bkctl.store.db.database import Database
 
 REGION_STATE_PREFIX, REGION_STATE_END = b"\x01\x03", b"\x01\x04"
-"""Where a store has the records of its regions, in the family `raft`."""
+"""The key range of a store's Region records in the raft CF."""
 
 _BATCH_RECORDS = 1024
 _BATCH_BYTES = 1 << 20
-# Records of a store about itself are of a few hundred bytes, with keys of a few KiB in them.
+# A store's metadata records are a few hundred bytes, plus Region keys of a few KiB.
 _MAX_VALUE = 1 << 20
 
 
 class StoreFacts(Struct, frozen=True):
-    """What a view says of itself; `ident` is the value of the identity record, if there is one.
+    """Basic metadata of a store snapshot; `ident` is the encoded StoreIdent record, if any.
 
-    `has_regions` tells whether it has a record of any region.
+    `has_regions` is true if the store has at least one Region record.
     """
 
     families: tuple[str, ...]
@@ -41,18 +41,20 @@ class StoreFacts(Struct, frozen=True):
 
 
 class _View(Struct, frozen=True):
-    """What all requests begin with: the folder to open, and the store's name for messages."""
+    """The fields common to all requests: the snapshot directory and the store's
+    path for messages.
+    """
 
     db_dir: Path
     source: Path
 
 
 class _AskFacts(_View, frozen=True):
-    """Asks for StoreFacts."""
+    """A request for a snapshot's StoreFacts."""
 
 
 class _AskRecords(_View, frozen=True):
-    """Asks for the records of `[lower, upper)`, small ones."""
+    """A request for the records of a column family in `[lower, upper)`, which must be small."""
 
     family: str
     lower: bytes
@@ -60,46 +62,49 @@ class _AskRecords(_View, frozen=True):
 
 
 class _AskMissing(_View, frozen=True):
-    """Asks which of the keys the view does not have."""
+    """A request for those of `keys` that do not exist in a column family."""
 
     family: str
     keys: tuple[bytes, ...]
 
 
 class Inspector:
-    """Answers questions about one view, whose helper process lives until `close`."""
+    """Queries one store snapshot through a subprocess that runs until `close`."""
 
     def __init__(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        """Start the helper, which loads RocksDB meanwhile; `open` says what of."""
+        """Start the subprocess, which loads RocksDB in the background; call `open` next."""
         self._helper = Helper(_Answers, "inspector", is_cancelled)
         self._helper.start()
         self._db_dir = self._source = Path()
 
     def open(self, db_dir: Path, source: Path) -> StoreFacts:
-        """Open a view; `source` is the store's own directory, for messages.
+        """Open a store snapshot and return its metadata; `source` is the store's path for messages.
 
-        Raises CorruptionError where it is damaged.
+        Raise CorruptionError if the snapshot is corrupt.
         """
         self._db_dir, self._source = db_dir, source
         (facts,) = self._ask(_AskFacts(db_dir, source))
         return cast("StoreFacts", facts)
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of `[lower, upper)` of a family; CorruptionError, or for huge ones."""
+        """Yield the records of a column family in `[lower, upper)`.
+
+        Raise CorruptionError if the data is corrupt or a record is larger than 1 MiB.
+        """
         for batch in self._ask(_AskRecords(self._db_dir, self._source, family, lower, upper)):
             yield from batch
 
     def missing(self, family: str, keys: Sequence[bytes]) -> tuple[bytes, ...]:
-        """Tell which of `keys` the family does not hold."""
+        """Return those of `keys` that do not exist in a column family."""
         (found,) = self._ask(_AskMissing(self._db_dir, self._source, family, tuple(keys)))
         return cast("tuple[bytes, ...]", found)
 
     def rest(self) -> None:
-        """Let the helper go for now; a later question starts another."""
+        """Stop the subprocess without waiting; a later query starts a new one."""
         self._helper.close(wait=False)
 
     def close(self) -> None:
-        """End the helper; may be called twice."""
+        """Stop the subprocess; safe to call twice."""
         self._helper.close()
 
     def _ask(self, request: Any) -> Iterator[Any]:
@@ -110,17 +115,19 @@ class Inspector:
 
 
 class StoreCrashError(CorruptionError):
-    """RocksDB crashed on a store, and has not said on which of its files."""
+    """Raised when RocksDB crashes on a store without identifying the corrupt file."""
 
 
 def store_died(source: Path, death: HelperDiedError) -> BkctlError:
-    """What to say where RocksDB ended its process while it read the store `source`."""
+    """Return the error to raise when the subprocess reading the store `source` has died."""
     if death.is_crash:
         return StoreCrashError(
-            f"{source}: RocksDB crashed on the store ({death}): one of its files is damaged, or "
-            "made to do harm; see which with sst_dump --command=verify"
+            f"{source}: RocksDB crashed on the store ({death}): one of its files is corrupt or "
+            "maliciously crafted; find it with sst_dump --command=verify"
         )
-    return WorkerDiedError(f"{source}: the process that reads the store ended: {death}")
+    return WorkerDiedError(
+        f"{source}: the process that reads the store ended unexpectedly: {death}"
+    )
 
 
 def _has_regions(database: Database) -> bool:
@@ -130,7 +137,7 @@ def _has_regions(database: Database) -> bool:
 
 
 class _Answers:
-    """What the helper does; it keeps the view open that it was asked about last."""
+    """Handles requests inside the subprocess, keeping the most recently queried snapshot open."""
 
     def __init__(self) -> None:
         from bkctl.store.db.open_database import open_database
@@ -170,7 +177,7 @@ class _Answers:
         if len(key) + len(value) > _MAX_VALUE:
             assert self._view is not None
             raise CorruptionError(
-                f"{self._view.source}: a record of {len(value)} bytes under the key "
-                f"{key[:32].hex().upper()} of {family}, where the store keeps what it knows of "
-                "itself"
+                f"{self._view.source}: the store's metadata is corrupt: a record of {len(value)} "
+                f"bytes under the key {key[:32].hex().upper()} of column family {family} is too "
+                "large to be a metadata record"
             )

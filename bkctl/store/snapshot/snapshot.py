@@ -1,19 +1,20 @@
-"""One pinned view of a store that may be live: every worker opens the same files.
+"""Create a consistent snapshot of a possibly running store, so that all workers read the same
+files.
 
-Nothing is created, changed, locked or renamed in the store. The view is a private folder:
+Nothing is created, changed, locked or renamed in the store. The snapshot is a private directory:
 
-    bkctl-view-…/       private, and gone with the view (`bkctl.process.folders`)
-      db/               what RocksDB opens
+    bkctl-view-…/       private, removed with the snapshot (`bkctl.process.folders`)
+      db/               the directory that RocksDB opens
         000014.sst      link to an open file of this process (/proc/PID/fd/N), or a hard link
-        MANIFEST-000005 copies: the MANIFEST as it was at one moment, CURRENT, the logs
+        MANIFEST-000005 copies: the MANIFEST at one moment, CURRENT and the WAL files
         CURRENT  000021.log
-        titandb/        links to blob files (`pins`), where the store has any
-      narrow/           the same with some files left out, where a run asks for that
+        titandb/        links to Titan's blob files, if any (`open_file_set`)
+      narrow/           the same without some SST files, created on request
 
-An open file outlives its deletion by the store, so compaction cannot thin a running backup. The
-moment is right when the MANIFEST did not change while the files were opened: until it changes, no
-file that it needs may go. Records in the write-ahead logs are flushed into SST files of the
-view's own once (`flush`), so that no worker replays them or holds them in memory.
+An open file outlives its deletion by the store, so compaction cannot remove data from a running
+backup. The snapshot is consistent if the MANIFEST did not change while the files were opened,
+because no file is deleted while the MANIFEST still needs it. The WAL is replayed once into the
+snapshot's own SST files (`wal_replay`), so that no worker replays it or holds it in memory.
 """
 
 from __future__ import annotations
@@ -48,12 +49,12 @@ _ATTEMPTS = 200
 
 
 class PinnedView:
-    """A context manager around the private folder; `db_dir` is what to open, read-only.
+    """A store snapshot in a private directory; a context manager. Open `db_dir` read-only.
 
-    `state` tells the live files, `manifest` is the store's MANIFEST, for messages; `has_wal`
-    whether logs with records were copied too, which someone has to flush, within `replaying`,
-    before workers start. `unknown_files` are SST files in the store that its MANIFEST never
-    mentions; `is_live` is whether another process had the store open.
+    `state` lists the live files, and `manifest` is the store's MANIFEST, for messages. If `has_wal`
+    is true, WAL files were copied and must be replayed within `replaying` before workers start.
+    `unknown_files` are SST files in the store that its MANIFEST never mentions. `is_live` is true
+    if another process had the store open.
     """
 
     manifest: Path
@@ -66,15 +67,15 @@ class PinnedView:
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """Pin `layout` now; the folder is made in `work_dir` (default: the system's).
+        """Snapshot the store into `work_dir` (by default the system's temporary directory).
 
-        `point_in_time` takes a MANIFEST that is cut off in a record as RocksDB would. Raises
-        SourceError where the store cannot be read, CorruptionError where files are missing, cut
-        or damaged, StorageError where the private folder cannot be written. With `salvages`, SST
-        and blob files that cannot be opened are no error, but `lost`, and lack their links.
+        With `point_in_time`, a truncated final MANIFEST record is ignored, as in RocksDB. Raise
+        SourceError if the store cannot be read, CorruptionError if files are missing, truncated or
+        corrupt, and StorageError if the snapshot cannot be written. With `salvages`, SST and blob
+        files that cannot be opened are recorded as `lost` and get no link.
         """
         self._layout, self._point_in_time = layout, point_in_time
-        # What files in `db_dir` are encrypted with.
+        # The encryption keys of the files in `db_dir`.
         self._keys: dict[str, FileKey] = {}
         self._held = HeldFiles(layout.db_dir, salvages=salvages)
         self._blobs = BlobPins(
@@ -102,18 +103,18 @@ class PinnedView:
         self.close()
 
     def close(self) -> None:
-        """Let the files go and remove the folder; may be called twice."""
+        """Close the store's files and remove the snapshot directory; safe to call twice."""
         self._held.close()
         self._blobs.held.close()
         self._folder.close()
 
     @property
     def folder(self) -> Path:
-        """The private folder, to which others may add."""
+        """The snapshot's private directory, to which callers may add files."""
         return self._folder.path
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Add a file of its own to the private folder; StorageError where there is no room."""
+        """Write a file to the private directory and return its path; raise StorageError if full."""
         path = self.folder / name
         with making_files(path), path.open("wb") as out:
             out.writelines(content)
@@ -126,31 +127,31 @@ class PinnedView:
 
     @property
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
-        """The pinned files of values that Titan keeps beside the SST files."""
+        """The Titan blob files that the snapshot holds open."""
         return self._blobs.files
 
     @property
     def lost(self) -> dict[str, str]:
-        """The SST files that could not be opened, by name, and why."""
+        """The reason for each SST file that could not be opened, by file name."""
         return self._held.lost
 
     @property
     def lost_blobs(self) -> dict[BlobFileMeta, str]:
-        """The blob files that could not be opened, and why."""
+        """The reason for each blob file that could not be opened."""
         return self._blobs.lost
 
     @contextlib.contextmanager
     def replaying(self) -> Iterator[Path]:
-        """Within the block, logs are replayed, into SST files of the folder given: a RocksDB's.
+        """Yield the RocksDB directory into which the caller replays the logs.
 
-        `state` then tells of those, too.
+        On exit, `state` is reloaded to include the new SST files.
         """
         yield self.db_dir
         self._read_state()
 
     @contextlib.contextmanager
     def _own_manifest(self) -> Iterator[tuple[Path, Iterator[bytes]]]:
-        """The view's own MANIFEST, and what it holds as blocks of a log."""
+        """Open the snapshot's MANIFEST and yield its path and its log blocks."""
         path = own_manifest(self.db_dir)
         with self.open_copy(path) as reader:
             yield path, read_blocks(reader.read_at, reader.size)
@@ -160,9 +161,9 @@ class PinnedView:
             self.state = read_manifest(blocks, path, torn_tail_ok=self._point_in_time)
 
     def narrow(self, hidden: Iterable[LiveFile]) -> Path:
-        """Make a second folder to open, which shows the view without these files; give its path.
+        """Create a second RocksDB directory without the `hidden` SST files, and return its path.
 
-        Logs must have been flushed. Raises StorageError where it cannot be written.
+        The WAL must have been replayed. Raise StorageError if the directory cannot be written.
         """
         hidden = tuple(hidden)
         hidden_names = {file.name for file in hidden}
@@ -180,15 +181,15 @@ class PinnedView:
         return narrow
 
     def live_files(self) -> tuple[LiveFile, ...]:
-        """The SST files that make up the view."""
+        """Return the SST files that make up the snapshot."""
         return self.state.live_files
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """Have a file of the view's own, of these plain bytes, where a file of the store was."""
+        """Replace a file in the snapshot with the plaintext `pieces`; the store is not changed."""
         self.put_file(name, pieces)
 
     def put_file(self, name: str, pieces: Iterable[bytes]) -> None:
-        """Put a file into the view with these bytes as they are, be they encrypted."""
+        """Atomically write a file into the snapshot from `pieces`, without encrypting them."""
         with making_files(self.db_dir):
             new = self.db_dir / f"{name}.new"
             with new.open("xb") as out:
@@ -196,7 +197,7 @@ class PinnedView:
             new.replace(self.db_dir / name)
 
     def drop_files(self, files: Iterable[LiveFile]) -> None:
-        """Have the view's MANIFEST no longer name these files; `state` tells of the others."""
+        """Remove SST files from the snapshot's MANIFEST and reload `state`."""
         with self._own_manifest() as (path, blocks):
             self.replace_file(path.name, list(without_files(blocks, path, files)))
         self._read_state()
@@ -207,13 +208,14 @@ class PinnedView:
             if state is not None:
                 return state
         raise SourceError(
-            f"{self.source}: the store changed its files {_ATTEMPTS} times while bkctl opened "
-            "them; try again when it is less busy, or take a checkpoint and back that up"
+            f"{self.source}: cannot snapshot the store: it changed its files {_ATTEMPTS} times "
+            "while bkctl was opening them; try again when it is less busy, or back up a RocksDB "
+            "checkpoint of it"
         )
 
     def _try_pin(self) -> ManifestState | None:
-        """Pin what the MANIFEST names now; None if the store moved on meanwhile."""
-        # Before RocksDB's, and unchanged when that is pinned: see `pins`.
+        """Try to snapshot the store; return its state, or None if its files changed meanwhile."""
+        # Titan's MANIFEST is read first and must stay unchanged: see `open_file_set`.
         if not self._blobs.pin():
             return None
         manifest = NamedManifest(self.source, self._layout.at_rest)
@@ -229,7 +231,8 @@ class PinnedView:
                     manifest.blocks(descriptor), manifest.path, torn_tail_ok=self._point_in_time
                 )
                 self._open_files(state)
-                # Before the logs' sizes are taken: they then cover what an unfinished flush holds.
+                # List these before reading the WAL sizes, so that the WAL covers any unfinished
+                # flush.
                 self.unknown_files = unknown_files(self.source, state.known_numbers)
                 logs = self._open_logs(state)
                 stack.callback(close_logs, logs)
@@ -242,7 +245,7 @@ class PinnedView:
             if moved_on():
                 return None
             self._fill(manifest, descriptor, logs)
-            # A recycled log is written over in place once it is obsolete.
+            # A recycled WAL file is overwritten in place once it is obsolete.
             if self._layout.recycles_wal and logs and moved_on():
                 return None
             self._check_logs(state, logs)
@@ -251,29 +254,29 @@ class PinnedView:
     def _open_files(self, state: ManifestState) -> None:
         count = len(state.live_files) + len(self.blob_files)
         allow_descriptors(count, self.source, "SST and blob files")
-        said = "the MANIFEST names it"
+        said = "the MANIFEST lists this file"
         self._held.hold(
             {
-                file.name: (file.size, f"{said} ({file.size} bytes, family {file.family})")
+                file.name: (file.size, f"{said} ({file.size} bytes, column family {file.family})")
                 for file in state.live_files
             }
         )
 
     def _open_logs(self, state: ManifestState) -> list[OpenLog]:
-        wal_dir, told = self._layout.wal_dir, self._layout.told_wal_dir
-        if told is not None:
-            wal_dir = choose_wal_dir(wal_dir, told, state.min_log_number)
+        wal_dir, configured = self._layout.wal_dir, self._layout.told_wal_dir
+        if configured is not None:
+            wal_dir = choose_wal_dir(wal_dir, configured, state.min_log_number)
         logs = open_logs(wal_dir, state.min_log_number)
         if not logs and not state.tracked_logs and not self._layout.is_wal_dir_given:
             raise CorruptionError(
-                f"{wal_dir}: no write-ahead log is there, and a RocksDB always keeps one: what was "
-                "in it is missing; say where it is with --wal-dir (for a copy that was flushed and "
-                "left it out: an empty directory)"
+                f"{wal_dir}: no write-ahead log found, although RocksDB always keeps one, so "
+                "recent writes may be missing; specify the WAL directory with --wal-dir (an "
+                "empty directory if this is a flushed copy without a WAL)"
             )
         return logs
 
     def _lineage(self) -> Lineage:
-        """What tells later what has come into the store since, before its logs are replayed."""
+        """Return the store's state before WAL replay, from which a later backup detects changes."""
         state, edits = self.state, self.state.edits
         files = [file for file in state.live_files if file.family == FAMILY]
         return Lineage(
@@ -286,7 +289,7 @@ class PinnedView:
         )
 
     def _check_logs(self, state: ManifestState, logs: list[OpenLog]) -> None:
-        """Cut the copies of the logs where they end; raises CorruptionError for damage in them."""
+        """Validate the WAL copies and truncate them to their valid ends; raise CorruptionError."""
         with making_files(self.db_dir):
             kept = check_logs(
                 logs,
@@ -297,7 +300,7 @@ class PinnedView:
                 options=newest_options(self.source)[0],
             )
             self._logged = max((log.next_sequence - 1 for log in kept), default=0)
-            # RocksDB looks for empty ones, too, if the MANIFEST counts them.
+            # RocksDB also requires empty WAL files if the MANIFEST tracks them.
             if not state.tracked_logs and not any(log.has_writes for log in kept):
                 kept = []
             for log in kept:
@@ -306,11 +309,11 @@ class PinnedView:
                 path.unlink()
 
     def _fill(self, manifest: NamedManifest, descriptor: int, logs: list[OpenLog]) -> None:
-        """Write the private folder: links for SST files, copies for what is small and mutable."""
+        """Populate the snapshot: link the SST files, and copy the small, mutable files."""
         with making_files(self.db_dir):
             shutil.rmtree(self.db_dir)
             self.db_dir.mkdir()
-            # Only live files: RocksDB may give other numbers to new files of the view's own.
+            # Link only live files: RocksDB may reuse other numbers for the snapshot's new files.
             self._held.link_into(self.db_dir)
             self._blobs.link_into(self.db_dir)
             copy_prefix(descriptor, self.db_dir / manifest.path.name, manifest.size)
@@ -321,10 +324,10 @@ class PinnedView:
     def _find_keys(
         self, manifest: NamedManifest, state: ManifestState, logs: list[OpenLog]
     ) -> None:
-        """Find out what the pinned files are encrypted with."""
+        """Look up the encryption keys of the snapshot's files; a no-op for an unencrypted store."""
 
     def open_copy(self, path: Path) -> FileReader:
-        """Open a file of the view to read its plain bytes."""
+        """Open a file of the snapshot to read its decrypted contents."""
         return open_plain(path, self._keys.get(path.name))
 
     def _write_manifest(self, folder: Path, manifest: str, content: Iterable[bytes]) -> None:

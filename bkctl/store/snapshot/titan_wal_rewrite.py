@@ -1,7 +1,6 @@
-"""Makes a view's write-ahead logs such that RocksDB takes the blob indexes in them as they are.
+"""Rewrite a snapshot's WAL files so that RocksDB accepts Titan's blob indexes in them.
 
-`bkctl.store.titan.log_entries` says what is changed, and why. Only the private copies are ever
-written.
+`bkctl.store.titan.log_entries` explains the change. Only the private copies are written.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from bkctl.store.titan.manifest import FOLDER
 
 
 def mark_blob_indexes(db_dir: Path, source: Path) -> None:
-    """Write those logs anew that hold blob indexes, where the view `db_dir` has a titandb.
+    """Rewrite the WAL files that contain blob indexes, if the snapshot `db_dir` has a titandb.
 
-    The logs have been checked, and RocksDB does not have them open. `source` is the store's own
-    folder. Raises CorruptionError, naming the log; StorageError where there is no room.
+    The files must be validated and not open in RocksDB. `source` is the store's directory, for
+    messages. Raise CorruptionError, naming the file, or StorageError if there is no space.
     """
     if not (db_dir / FOLDER).is_dir():
         return
@@ -31,17 +30,17 @@ def mark_blob_indexes(db_dir: Path, source: Path) -> None:
         with _naming(source / log.name):
             if all(with_marked_indexes(batch) is None for batch in read_batches(log, number)):
                 continue
-            anew = log.with_suffix(".marked")
+            rewritten = log.with_suffix(".marked")
             batches = read_batches(log, number)
             with making_files(db_dir):
-                with anew.open("xb") as out:
+                with rewritten.open("xb") as out:
                     out.writelines(write_records(with_marked_indexes(b) or b for b in batches))
-                anew.replace(log)
+                rewritten.replace(log)
 
 
 @contextmanager
 def _naming(path: Path) -> Iterator[None]:
-    """Give a CorruptionError the log's name."""
+    """Prefix any CorruptionError raised within the block with `path`."""
     try:
         yield
     except CorruptionError as e:

@@ -1,4 +1,4 @@
-"""Replays write-ahead logs into SST files, in a process of its own."""
+"""Replay write-ahead logs into SST files in a subprocess."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 
 FLUSH_BUFFER = 16 << 20
-"""Bytes of a family's records in memory after which they are written to a file."""
+"""The memtable size in bytes at which a column family is flushed to an SST file."""
 
 
 def flush_logs(
     db_dir: Path, source: Path, is_cancelled: Callable[[], bool] = lambda: False
 ) -> None:
-    """Replay a view's logs into SST files of the view's own; see LogFlusher.
+    """Replay a store snapshot's WAL into new SST files in the snapshot; see LogFlusher.
 
-    Does nothing in a view of an encrypted store, which replays them itself.
+    Do nothing for an encrypted snapshot, which replays its WAL itself.
     """
     if is_encrypted_view(db_dir):
         return
@@ -31,15 +31,15 @@ def flush_logs(
 
 
 class LogFlusher:
-    """A context manager around a process that replays logs, as often as it is asked to."""
+    """A context manager for a subprocess that replays WAL files on request."""
 
     def __init__(self, source: Path, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        """`source` is the store's directory, for messages."""
+        """Prepare the subprocess; `source` is the store's directory, for messages."""
         self._source = source
         self._helper = Helper(_Flusher, "flush", is_cancelled)
 
     def __enter__(self) -> LogFlusher:
-        # Now, lest it inherit the locks of folders that are made later.
+        # Start now, so that it does not inherit the locks of directories created later.
         self._helper.start()
         return self
 
@@ -47,11 +47,11 @@ class LogFlusher:
         self._helper.close()
 
     def flush(self, db_dir: Path) -> None:
-        """Replay the logs in `db_dir` into SST files there.
+        """Replay the WAL files in `db_dir` into SST files in the same directory.
 
-        Memory is bounded by the write buffers, not by the logs. They have been checked, and cut
-        where they end (`bkctl.store.format.wal_checks`), so whatever RocksDB cannot replay is a
-        CorruptionError; StorageError where there is no room.
+        Memory is bounded by the write buffers, not by the WAL size. The files have already been
+        validated (`bkctl.store.format.wal_checks`), so any replay failure raises CorruptionError.
+        Raise StorageError if there is no space.
         """
         try:
             for _ in self._helper.ask((db_dir, self._source)):
@@ -60,17 +60,20 @@ class LogFlusher:
             if e.is_crash:
                 raise store_died(self._source, e) from None
             raise SourceError(
-                f"{self._source}: the process that replays the write-ahead log ended: {e}"
+                f"{self._source}: the process that replays the write-ahead log ended "
+                f"unexpectedly: {e}"
             ) from None
 
 
 def flush_here(db_dir: Path, source: Path) -> None:
-    """Replay the logs in `db_dir` in this very process, which RocksDB may end; see LogFlusher."""
+    """Replay the WAL in `db_dir` in the current process, which RocksDB may
+    crash; see LogFlusher.
+    """
     _flush(db_dir, source)
 
 
 class _Flusher:
-    """What the process does; it has nothing to answer but that it is done."""
+    """Handles replay requests inside the subprocess; it returns no results."""
 
     def __call__(self, request: tuple[Path, Path]) -> tuple[object, ...]:
         _flush(*request)
@@ -78,7 +81,7 @@ class _Flusher:
 
 
 def _flush(db_dir: Path, source: Path) -> None:
-    # Loaded here, as only that process needs it.
+    # Imported late, as only the subprocess needs RocksDB.
     from rocksdict import DBRecoveryMode, Options, Rdict
 
     from bkctl.store.db.rocksdb_options import rocksdb_options
@@ -102,9 +105,12 @@ def _flush(db_dir: Path, source: Path) -> None:
         text = " ".join(str(e).split())
         if lack := lack_in(text):
             raise StorageError(
-                f"{db_dir}: the write-ahead log cannot be replayed there: {lack} (--work-dir)"
+                f"{db_dir}: the write-ahead log cannot be replayed in this temporary directory: "
+                f"{lack} (--work-dir sets another directory)"
             ) from None
         text = text.replace(str(db_dir), str(source))
         if "blob index" in text and not (db_dir / FOLDER).is_dir():
-            text += "; it leads to values in blob files, and the store has no titandb"
+            text += (
+                "; the WAL refers to values in blob files, but the store has no titandb directory"
+            )
         raise CorruptionError(f"{source}: the write-ahead log cannot be replayed: {text}") from None

@@ -1,1 +1,1 @@
-"""Titan's blob files: the values that a TiKV store keeps beside its SST files."""
+"""Read Titan's blob files, in which a TiKV store keeps large values outside its SST files."""

@@ -1,17 +1,17 @@
-"""Titan's blob files: values of a store, each with its key, one behind the other.
+"""Read a Titan blob file, which is a sequence of key-value records.
 
     file     header | record ... | [dictionary block | metaindex block] | footer
     header   2BE0A614 (4) | version 1, 2 or 3 (4) | from version 2: flags (4)
              | from version 3: block size (8), which says how records are aligned
     record   crc32c of what follows (4) | size of the payload (4) | compression type (1) | payload
-    payload  plain, or compressed as blocks of format 2 are (`bkctl.sst.format.compression`):
+    payload  uncompressed, or compressed like a format 2 block (`bkctl.sst.format.compression`):
              varint length, key, varint length, value
     footer   metaindex handle, zeros up to 20 bytes | 2BE0A6148E39EDC6 (8) | crc32c of that (4)
 
-Numbers are LE, checksums of crc32c are not masked. The one flag, 1, says that records are
-compressed with a dictionary, which the metaindex names; blocks have trailers as in SST files. A
-record's key is the user key. Between records there may be zeros. Sources: Titan's
-src/blob_format.h, blob_file_builder.cc and blob_file_reader.cc.
+Numbers are little-endian, and CRC-32C checksums are not masked. The only flag, 1, means that
+records are compressed with a dictionary, which the metaindex locates; blocks have trailers as in
+SST files. A record's key is the user key. There may be zero padding between records. Sources:
+Titan's src/blob_format.h, blob_file_builder.cc and blob_file_reader.cc.
 """
 
 from __future__ import annotations
@@ -45,21 +45,23 @@ _HEADER_SIZES = {1: 8, 2: 12, 3: 20}
 _MAX_HEADER_SIZE = 20
 _HANDLE_SIZE = 20
 _COMPRESSION_FORMAT = 2
-# No record may be larger, stored or plain: as blocks of SST files.
+# The size limit for a record, compressed or not, is the same as for an SST block.
 MAX_RECORD_SIZE = MAX_BLOCK_SIZE
-# Reading past so many bytes that nobody wants costs less than another read.
+# Reading through a gap of this size is cheaper than a separate read.
 _NEAR = 64 << 10
 _MAX_STRETCH = 4 << 20
 
 
 class BlobFile:
-    """One blob file, opened through `reader`, which stays the caller's to close.
+    """Reads records from one blob file through `reader`, which the caller must close.
 
-    `name` is what errors call it. Not for two threads at a time.
+    `name` is shown in errors. Not thread-safe.
     """
 
     def __init__(self, reader: SstSource, name: str) -> None:
-        """Check header and footer, and read the dictionary; raises CorruptionError."""
+        """Validate the header and footer and load the dictionary; raise
+        CorruptionError if invalid.
+        """
         self.name = name
         self._reader = reader
         with located(name, 0):
@@ -68,14 +70,17 @@ class BlobFile:
         with located(name, max(0, self._end)):
             metaindex = self._metaindex()
             if (metaindex is not None) != bool(flags & HAS_DICTIONARY):
-                raise CorruptionError("header and footer disagree on whether there is a dictionary")
+                raise CorruptionError(
+                    "the blob file's header and footer disagree on whether it has a "
+                    "compression dictionary"
+                )
         dictionary = b"" if metaindex is None else self._dictionary(metaindex)
         self._codec = Decompressor(_COMPRESSION_FORMAT, dictionary)
 
     def read(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[bytes]:
-        """The records at ascending offsets, as stored; records that lie close are read together.
+        """Return the raw records at the ascending `offsets`, combining nearby reads.
 
-        Raises CorruptionError where one is not of its size, or its checksum is another.
+        Raise CorruptionError if a record has the wrong size or checksum.
         """
         records: list[bytes] = []
         first = 0
@@ -93,20 +98,26 @@ class BlobFile:
                 at = offset - start
                 record = stretch[at : at + size]
                 if size < RECORD_HEADER_SIZE:
-                    raise self.damage(offset, f"a record of {size} bytes is too short to be one")
+                    raise self.damage(
+                        offset, f"a blob record of {size} bytes is too short to be valid"
+                    )
                 checksum, length = _RECORD_HEAD.unpack_from(record)
                 if crc32c(record[4:]) != checksum:
-                    raise self.damage(offset, "the record's checksum does not match its content")
+                    raise self.damage(
+                        offset, "the blob record's checksum does not match its content"
+                    )
                 if length != size - RECORD_HEADER_SIZE:
-                    raise self.damage(offset, "the record is not of the size its index says")
+                    raise self.damage(
+                        offset, "the blob record's size differs from the size in its blob index"
+                    )
                 records.append(record)
             first = last
         return records
 
     def value(self, offset: int, record: bytes, key: bytes) -> bytes:
-        """The value of the record that `read` found at `offset`, which must be that of `key`.
+        """Return the value in a `record` that `read` returned for `offset`.
 
-        Raises CorruptionError where it is another key's, or cannot be read.
+        Raise CorruptionError if the record is invalid or does not belong to `key`.
         """
         try:
             return self._value(record, key)
@@ -122,31 +133,33 @@ class BlobFile:
             plain, start = self._codec.decompress(codec, payload, MAX_RECORD_SIZE), 0
         prefix = encode_uvarint(len(key)) + key
         if not plain.startswith(prefix, start):
-            raise CorruptionError(f"the record is not that of key {key.hex().upper()}")
+            raise CorruptionError(f"the blob record does not belong to key {key.hex().upper()}")
         length, pos = decode_uvarint(plain, start + len(prefix))
         if pos + length != len(plain):
-            raise CorruptionError("the record's lengths do not fit")
+            raise CorruptionError("the blob record's key and value lengths do not match its size")
         return plain[pos:]
 
     def damage(self, offset: int, what: str) -> CorruptionError:
-        """The error that tells of damage at `offset`."""
+        """Return a CorruptionError that names this file and `offset`."""
         return CorruptionError(f"{self.name}: at offset {offset}: {what}")
 
     def _check_place(self, start: int, largest: int, end: int) -> None:
         if start < self._start or end > self._end:
             raise CorruptionError(
-                f"a record up to {end} lies outside of the file's records, which are from "
-                f"{self._start} to {self._end}"
+                f"a blob record ending at offset {end} is outside of the file's records, which "
+                f"span offsets {self._start} to {self._end}"
             )
         if largest > MAX_RECORD_SIZE:
             raise CorruptionError(
-                f"a record of {largest} bytes is over the limit of {MAX_RECORD_SIZE}"
+                f"a blob record of {largest} bytes is over the limit of {MAX_RECORD_SIZE} bytes"
             )
 
     def _header(self) -> tuple[int, int]:
-        """(flags, where records begin)."""
+        """Parse the header and return its flags and the offset of the first record."""
         if self._reader.size < _HEADER_SIZES[1] + FOOTER_SIZE:
-            raise CorruptionError(f"{self._reader.size} bytes are too few for a blob file")
+            raise CorruptionError(
+                f"the file is truncated: {self._reader.size} bytes are too few for a blob file"
+            )
         head = self._read(0, min(_MAX_HEADER_SIZE, self._reader.size))
         if not is_blob_file(head):
             raise CorruptionError("not a blob file: it does not begin with Titan's magic number")
@@ -154,19 +167,19 @@ class BlobFile:
         size = _HEADER_SIZES.get(version)
         if size is None:
             raise CorruptionError(
-                f"blob file version {version} is not one this reader knows (1 to 3)"
+                f"unsupported blob file version {version} (bkctl reads versions 1 to 3)"
             )
         flags = int.from_bytes(head[8:12], "little") if version > 1 else 0
         if flags & ~HAS_DICTIONARY:
-            raise CorruptionError(f"flags {flags:#x} in the header are not all known")
+            raise CorruptionError(f"the blob file header has unknown flags {flags:#x}")
         return flags, size
 
     def _metaindex(self) -> BlockHandle | None:
         footer = self._read(self._end, FOOTER_SIZE)
         if int.from_bytes(footer[-12:-4], "little") != FOOTER_MAGIC:
-            raise CorruptionError("the footer does not have Titan's magic number")
+            raise CorruptionError("the blob file's footer does not have Titan's magic number")
         if crc32c(footer[:-4]) != int.from_bytes(footer[-4:], "little"):
-            raise CorruptionError("the footer's checksum does not match its content")
+            raise CorruptionError("the blob file footer's checksum does not match its content")
         handle, _ = decode_handle(footer[:_HANDLE_SIZE], 0)
         return handle if handle.size else None
 
@@ -178,36 +191,45 @@ class BlobFile:
                 for name, start, end in meta_entries(names)
             }
             if DICTIONARY not in handles:
-                raise CorruptionError(f"the metaindex does not name {DICTIONARY}")
+                raise CorruptionError(
+                    f"the blob file's metaindex does not name {DICTIONARY}, its compression "
+                    "dictionary"
+                )
         with located(self.name, handles[DICTIONARY].offset):
             return self._block(handles[DICTIONARY])
 
     def _block(self, handle: BlockHandle) -> bytes:
         if handle.end > self._end or handle.size > MAX_META_BLOCK_SIZE:
-            raise CorruptionError(f"a block of {handle.size} bytes does not fit in the file")
+            raise CorruptionError(
+                f"a metadata block of {handle.size} bytes does not fit in the blob file"
+            )
         stored = self._read(handle.offset, handle.size + BLOCK_TRAILER_SIZE)
         if masked_crc32c(stored[:-4]) != int.from_bytes(stored[-4:], "little"):
             raise CorruptionError("the block's checksum does not match its content")
         if stored[-5] != NONE:
-            raise CorruptionError(f"a block of compression type {stored[-5]}, which has none")
+            raise CorruptionError(
+                f"a metadata block of the blob file has compression type {stored[-5]}, but "
+                "must be uncompressed"
+            )
         return stored[:-BLOCK_TRAILER_SIZE]
 
     def _read(self, offset: int, length: int) -> bytes:
         data = self._reader.read_at(offset, length)
         if len(data) != length:
             raise CorruptionError(
-                f"the file ends at {offset + len(data)}, before its size of {self._reader.size}"
+                f"the blob file is truncated: the file ends at {offset + len(data)}, before its "
+                f"size of {self._reader.size} bytes"
             )
         return data
 
 
 def is_blob_file(head: bytes) -> bool:
-    """Whether a file that begins with these bytes is a blob file."""
+    """Return whether `head`, the start of a file, has Titan's blob file magic number."""
     return int.from_bytes(head[:4], "little") == MAGIC
 
 
 def plain_size(record: bytes) -> int:
-    """How many bytes the plain payload of a stored record says it has; 0 where that is cut."""
+    """Return the uncompressed size that a blob record declares, or 0 if it is truncated."""
     if record[RECORD_HEADER_SIZE - 1] == NONE:
         return len(record)
     try:

@@ -1,12 +1,12 @@
-"""Blob indexes: what an SST file has in the place of a value that lies in a blob file.
+"""Parse blob indexes, which an SST file stores in place of values that are in Titan blob files.
 
-A record of kind 0x11 has as its value
+The value of a record of type 0x11 is:
 
     | type (1) | varint file number | varint offset | varint size |
 
-where the blob record lies: in the file `NUMBER.blob`, `size` bytes at `offset`. The type is 1; in
-the SST files that a view makes of write-ahead logs it is 0 (`bkctl.store.titan.log_entries` says
-why). Source: Titan's src/blob_format.h; the kind is kTypeTitanBlobIndex of TiKV's RocksDB.
+It locates the blob record: `size` bytes at `offset` in the file `NUMBER.blob`. The type is 1, or 0
+in SST files that a snapshot creates from the WAL (see `bkctl.store.titan.log_entries`). Source:
+Titan's src/blob_format.h; 0x11 is kTypeTitanBlobIndex in TiKV's RocksDB.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from bkctl.store.titan.log_entries import IN_FILES
 
 KIND = 0x11
 _MAX_VARINT = 8
-# What is read may run past an index's end by so much, before that end is looked at.
+# Parsing may read this many bytes past the end of an index before the end is checked.
 _SLACK = 1 + 3 * _MAX_VARINT + 1
 
 
 class BlobIndexes(Struct, frozen=True):
-    """Where blob records lie, by columns; offsets and sizes in bytes."""
+    """The locations of blob records, as arrays of file numbers, byte offsets and sizes."""
 
     files: I64
     offsets: I64
@@ -34,7 +34,7 @@ class BlobIndexes(Struct, frozen=True):
 
     @classmethod
     def parse(cls, values: ByteStrings) -> BlobIndexes:
-        """Read blob indexes; raises CorruptionError where one is none, or names an absurd place."""
+        """Parse `values` as blob indexes; raise CorruptionError if one is invalid."""
         data, starts = values.data, values.starts
         if len(values) and int(starts.max()) + _SLACK > len(data):
             data = np.concatenate((data, np.zeros(_SLACK, np.uint8)))
@@ -46,12 +46,12 @@ class BlobIndexes(Struct, frozen=True):
         is_known &= pos == starts + values.lengths
         if not is_known.all():
             damaged = values[int(is_known.argmin())]
-            raise CorruptionError(f"a blob index cannot be read: {damaged.hex():.80}")
+            raise CorruptionError(f"a Titan blob index cannot be read: {damaged.hex():.80}")
         return cls(files, offsets, sizes)
 
     def __len__(self) -> int:
         return len(self.files)
 
     def take(self, index: I64 | Mask) -> BlobIndexes:
-        """Those at the given positions."""
+        """Return the blob indexes at the given positions."""
         return BlobIndexes(self.files[index], self.offsets[index], self.sizes[index])

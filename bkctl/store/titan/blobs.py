@@ -1,10 +1,10 @@
-"""Fetches values out of a view's blob files, by keys and blob indexes, some MiB at a time.
+"""Fetch values from a store snapshot's blob files by blob index, a few MiB at a time.
 
-    titandb/        in the view's folder
-      000002.blob   link to a pinned blob file that titandb's MANIFEST names
+    titandb/        in the snapshot directory
+      000002.blob   link to an open blob file that titandb's MANIFEST lists
 
-Records are read in the order in which they lie in their files, close ones together, and looked at
-one by one: each has its own checksum, its own compression, and its key.
+Records are read in file order, with nearby reads combined. They are decoded one by one, as each has
+its own checksum, compression and key.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ _FETCH_BYTES = 2 << 20
 _FETCH_ROWS = 1 << 12
 
 _Read = tuple[BlobFile, int, bytes]
-"""A record as stored, with its file and its offset there."""
+"""A blob file, an offset in it, and the raw record at that offset."""
 
 
 class Blobs:
-    """The blob files in `folder`, opened when they are needed; `shown` replaces it in messages."""
+    """Reads values from the blob files in `folder`, on demand; messages show the path `shown`."""
 
     def __init__(
         self, folder: Path, shown: Path, opened: Callable[[Path], FileReader] = FileReader
     ) -> None:
-        """`opened` opens a file to read its plain bytes."""
+        """Store the arguments; `opened` opens a file to read its decrypted contents."""
         self._folder, self._shown = folder, shown
         self._open_file = opened
         self._open: OrderedDict[int, tuple[FileReader, BlobFile]] = OrderedDict()
-        # How much larger records are plain than as stored, as far as was seen last.
+        # The most recently observed compression ratio of blob records.
         self._growth = 1.0
 
     @property
     def are_there(self) -> bool:
-        """Whether the store has a titandb at all."""
+        """Whether the store has a titandb directory."""
         return self._folder.is_dir()
 
     def close(self) -> None:
@@ -59,10 +59,10 @@ class Blobs:
     def resolve(
         self, keys: ByteStrings, stored: StoredValues, limit: int = _FETCH_BYTES
     ) -> ByteStrings:
-        """The values of `keys`, or of the first of them, at least one: about `limit` bytes.
+        """Return the values of the leading `keys` that fit in about `limit` bytes (at least one).
 
-        Raises CorruptionError, naming file and offset, where a blob index leads to no sound record
-        of its key; StorageError.
+        Blob indexes in `stored` are replaced by their values. Raise CorruptionError, naming the
+        file and offset, if an index does not point to a valid record of its key, or StorageError.
         """
         if stored.is_blob is None:
             return stored.strings
@@ -71,7 +71,7 @@ class Blobs:
         count, is_blob = len(stored), stored.is_blob
         assert is_blob is not None
         inline_rows, blob_rows = np.flatnonzero(~is_blob), np.flatnonzero(is_blob)
-        # A value that lies here counts as it is, for a blob its share is found while fetching.
+        # Inline values have a known size; the size of a blob is found only while fetching it.
         room = np.full(len(blob_rows), limit, np.int64)
         if len(inline_rows):
             inline_bytes = np.cumsum(np.where(is_blob, 0, stored.strings.lengths))
@@ -95,13 +95,14 @@ class Blobs:
         return joined.take(places)
 
     def _fetch(self, keys: ByteStrings, indexes: ByteStrings, room: list[int]) -> list[bytes]:
-        """The values of the first blobs, at least one, until those before value `i` fill `room[i]`.
+        """Fetch blob values in order, stopping when the total up to value `i` would exceed
+        `room[i]`.
 
-        The first value is given whatever its room is.
+        The first value is always returned.
         """
         places = self._parse(keys, indexes)
         limit = int(max(room[0], 1) / self._growth)
-        # As many as are likely to fit: what is read for nothing is read again.
+        # Read only as many as are likely to fit: any excess must be read again later.
         sizes = np.minimum(places.sizes, MAX_RECORD_SIZE)  # so that no sum overflows
         count = max(1, int(np.searchsorted(np.cumsum(sizes), limit, side="right")))
         listed = keys.slice(0, count).tolist()
@@ -119,7 +120,7 @@ class Blobs:
         return values
 
     def _read(self, places: BlobIndexes, keys: list[bytes]) -> list[_Read]:
-        """The records at the places, in their order."""
+        """Return the raw blob records at `places`, in the same order."""
         order = np.lexsort((places.offsets, places.files)).tolist()
         files, offsets, sizes = (
             column.tolist() for column in (places.files, places.offsets, places.sizes)
@@ -138,11 +139,11 @@ class Blobs:
             return BlobIndexes.parse(indexes)
         except CorruptionError as e:
             raise CorruptionError(
-                f"{self._shown.parent}: {e}, in or behind key {keys[0].hex().upper()}"
+                f"{self._shown.parent}: {e}, at or after key {keys[0].hex().upper()}"
             ) from None
 
     def _file(self, number: int, key: bytes) -> BlobFile:
-        """The file, opened or still open; `key` has a value in it."""
+        """Return blob file `number`, opening it if needed; `key` is named in errors."""
         opened = self._open.get(number)
         if opened is None:
             opened = self._opened(number, key)
@@ -164,10 +165,10 @@ class Blobs:
             raise
 
     def _why_missing(self, key: bytes) -> str:
-        of_key = f"the value of {key.hex().upper()} should lie in it"
+        of_key = f"the value of {key.hex().upper()} should be stored in it"
         if self.are_there:
-            return f"titandb's MANIFEST does not name it, but {of_key}"
+            return f"titandb's MANIFEST does not list this blob file, but {of_key}"
         return (
-            f"missing, and {of_key}; where TiKV's rocksdb.titan.dirname keeps blob files "
-            "elsewhere, make titandb a link to that directory"
+            f"the blob file is missing, but {of_key}; if TiKV's rocksdb.titan.dirname is set to "
+            "another directory, make titandb a link to that directory"
         )

@@ -1,18 +1,18 @@
-"""Blob indexes in write-ahead logs: made such that plain RocksDB carries them into SST files.
+"""Rewrite Titan's blob indexes in WAL records so that standard RocksDB flushes them unchanged.
 
-When Titan moves a value to another blob file, it writes the key's new blob index as a write of its
-own. In a log's write batch (`bkctl.store.format.wal_reader`) that is an entry like others:
+When Titan moves a value to another blob file, it writes the key's new blob index as a separate
+write. In a WAL write batch (`bkctl.store.format.wal_reader`), that is an ordinary entry:
 
     | tag (1) | [family varint: tags marked *] | varint length, key | [varint length, value] |
     0, 4* deletion       1, 5* value         2, 6* merge           7, 8* single deletion
     3 log data (a key alone)   13 no-op (nothing)   15, 14* range deletion (two keys)
     17, 16* blob index
 
-Plain RocksDB knows these tags as those of its own blob files, looks into each index when it makes
-an SST file, and takes Titan's for damaged. Its own indexes begin with a type, too: 1 is one that
-leads to a file, 0 one that holds its value itself, behind a varint. The second it takes as it is.
-So the type is set to 0 here, and the reader of blob indexes takes 0 for 1. Sources: RocksDB's
-db/write_batch.cc, db/version_edit.cc, db/blob/blob_index.h.
+Standard RocksDB uses these tags for its own blob files, parses each index when it writes an SST
+file, and rejects Titan's as corrupt. Its own indexes also start with a type: 1 points to a file,
+and 0 holds the value inline after a varint. RocksDB copies type 0 unchanged, so this module sets
+the type to 0, and bkctl's blob index parser treats 0 as 1. Sources: RocksDB's db/write_batch.cc,
+db/version_edit.cc, db/blob/blob_index.h.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 
 IN_LOGS, IN_FILES = 0, 1
-"""The types of blob indexes: as set here, and Titan's own."""
+"""The blob index types: the one that this module sets, and Titan's original."""
 
 _HEADER_SIZE = 12
-# By tag: whether a family stands in it, and how many strings.
+# By tag: whether the entry has a column family ID, and its number of strings.
 _SHAPES = {
     0: (False, 1),
     1: (False, 2),
@@ -45,10 +45,10 @@ _BLOB_INDEXES = (16, 17)
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
-    """The write batch with the types of its blob indexes set to 0; None where it has none.
+    """Return the write batch with its blob index types set to 0, or None if it has no blob index.
 
-    What cannot be parsed is left to RocksDB. Raises CorruptionError for an index of another type
-    than those of Titan's.
+    Entries that cannot be parsed are left for RocksDB to report. Raise CorruptionError for a blob
+    index whose type is not Titan's.
     """
     if not any(tag in batch for tag in _BLOB_INDEXES):
         return None
@@ -58,13 +58,15 @@ def with_marked_indexes(batch: bytes) -> bytes | None:
     marked = bytearray(batch)
     for place in places:
         if marked[place] != IN_FILES:
-            raise CorruptionError(f"a blob index is of the unknown type {marked[place]}")
+            raise CorruptionError(
+                f"a blob index in the write-ahead log has the unknown type {marked[place]}"
+            )
         marked[place] = IN_LOGS
     return bytes(marked)
 
 
 def _places(batch: bytes) -> list[int]:
-    """Where the values of blob indexes begin."""
+    """Return the offsets at which the blob index values in a write batch start."""
     places: list[int] = []
     pos, end = _HEADER_SIZE, len(batch)
     try:

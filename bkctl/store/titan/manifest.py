@@ -1,4 +1,4 @@
-"""Reads titandb's MANIFEST: which blob files a store has.
+"""Parse titandb's MANIFEST, which lists a store's blob files.
 
 The file is a log (`bkctl.codec.log`) whose records are version edits, sequences of (varint tag,
 fields):
@@ -9,8 +9,8 @@ fields):
     14 added file: number, size, entries, level, block size, smallest str, largest str
     12 deleted file: number
 
-Numbers are varints, a str is a varint length and so many bytes; keys are user keys. All edits are
-one sum: a file counts if it was added and not deleted. A number is given once. Sources: Titan's
+Numbers are varints, a str is a varint length followed by its bytes, and keys are user keys. A file
+is live if any edit added it and none deleted it. File numbers are never reused. Sources: Titan's
 src/version_edit.cc, src/blob_format.cc and src/edit_collector.h.
 """
 
@@ -26,7 +26,7 @@ from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 
 FOLDER = "titandb"
-"""Where Titan keeps its files, in the database's directory."""
+"""The subdirectory of the database directory in which Titan keeps its files."""
 
 _NEXT_FILE, _FAMILY, _ADDED, _DELETED, _ADDED_V2, _ADDED_V3 = 1, 10, 11, 12, 13, 14
 # How many numbers each kind of added file has before its keys.
@@ -34,7 +34,7 @@ _NUMBERS = {_ADDED: 2, _ADDED_V2: 4, _ADDED_V3: 5}
 
 
 class BlobFileMeta(Struct, frozen=True):
-    """A blob file of a column family; size in bytes, keys are user keys, empty where unknown."""
+    """A blob file's MANIFEST entry; `size` is in bytes, and the user keys are empty if unknown."""
 
     number: int
     size: int
@@ -44,22 +44,22 @@ class BlobFileMeta(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """Its file name in titandb's directory."""
+        """The file's name in the titandb directory."""
         return blob_name(self.number)
 
 
 def blob_name(number: int) -> str:
-    """The file name of a blob file."""
+    """Return the file name of the blob file with this number."""
     return f"{number:06}.blob"
 
 
 def read_titan_manifest(
     blocks: Iterable[bytes], path: Path, *, torn_tail_ok: bool = False
 ) -> tuple[BlobFileMeta, ...]:
-    """The blob files that titandb's MANIFEST, read as `blocks` of its log, names, by number.
+    """Return the live blob files in titandb's MANIFEST, given as log `blocks`, sorted by number.
 
-    `path` is named in errors. Raises CorruptionError for a record that is damaged or makes no
-    sense, TornTailError for one that is cut off at the end of the file unless `torn_tail_ok`.
+    `path` is shown in errors. Raise CorruptionError for a corrupt or invalid record. Raise
+    TornTailError for a truncated final record, unless `torn_tail_ok` is set.
     """
     edits = _Edits()
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
@@ -71,7 +71,7 @@ def read_titan_manifest(
 
 
 class _Edits(Struct):
-    """The sum of version edits."""
+    """Accumulates the blob files that the version edits of Titan's MANIFEST add and delete."""
 
     added: dict[int, BlobFileMeta] = field(default_factory=dict)
     deleted: set[int] = field(default_factory=set)
@@ -90,8 +90,8 @@ class _Edits(Struct):
             if tag == _NEXT_FILE:
                 if number < (self.next_file or 0):
                     raise CorruptionError(
-                        f"a version edit has the next file number {number}, one before it "
-                        f"{self.next_file}"
+                        "Titan's MANIFEST is corrupt: the next file number decreases from "
+                        f"{self.next_file} to {number}"
                     )
                 self.next_file = number
             elif tag == _FAMILY:
@@ -100,20 +100,24 @@ class _Edits(Struct):
                 self.deleted.add(number)
             else:
                 raise CorruptionError(
-                    f"version edit with tag {tag}, which bkctl does not know (a newer Titan)"
+                    f"unsupported version edit with tag {tag} in Titan's MANIFEST; it was "
+                    "probably written by a newer Titan"
                 )
         for number, size, smallest, largest in added:
-            # Of several with one number, the first counts.
+            # If a number is added twice, the first entry wins.
             meta = BlobFileMeta(number, size, family_id, smallest, largest)
             self.added.setdefault(number, meta)
 
     def files(self, path: Path) -> tuple[BlobFileMeta, ...]:
         if self.next_file is None:
-            raise CorruptionError(f"{path}: no version edit tells the next file number")
+            raise CorruptionError(
+                f"{path}: Titan's MANIFEST is corrupt: no version edit records the next file number"
+            )
         unknown = self.deleted - self.added.keys()
         if unknown:
             raise CorruptionError(
-                f"{path}: blob file {min(unknown)} is deleted, but was never added"
+                f"{path}: Titan's MANIFEST is corrupt: blob file {min(unknown)} is deleted, but "
+                "was never added"
             )
         live = self.added.keys() - self.deleted
         return tuple(self.added[number] for number in sorted(live))
@@ -129,6 +133,6 @@ def _added_file(record: bytes, tag: int, pos: int) -> tuple[tuple[int, int, byte
         for i in range(2):
             length, pos = decode_uvarint(record, pos)
             if pos + length > len(record):
-                raise CorruptionError("a version edit is cut short")
+                raise CorruptionError("a version edit in Titan's MANIFEST is truncated")
             keys[i], pos = record[pos : pos + length], pos + length
     return (numbers[0], numbers[1], keys[0], keys[1]), pos

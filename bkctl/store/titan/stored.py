@@ -1,4 +1,4 @@
-"""Values as SST files have them: some may be blob indexes, which say where the value lies."""
+"""Represent values as stored in SST files, where some may be blob indexes instead of the data."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bkctl.codec.strings import I64, ByteStrings, Mask
 
 
 class StoredValues(Struct):
-    """Values, or where `is_blob` says so blob indexes; `is_blob` is None where none is one."""
+    """A batch of stored values; `is_blob` marks the blob indexes, and is None if there are none."""
 
     strings: ByteStrings
     is_blob: Mask | None = None
@@ -21,11 +21,11 @@ class StoredValues(Struct):
         return len(self.strings)
 
     def slice(self, start: int, stop: int) -> StoredValues:
-        """Those at `[start, stop)`."""
+        """Return the values at positions `[start, stop)`."""
         is_blob = None if self.is_blob is None else self.is_blob[start:stop]
         return StoredValues(self.strings.slice(start, stop), is_blob)
 
     def thinned(self, index: I64) -> StoredValues:
-        """Those at the given ascending positions."""
+        """Return the values at the given ascending positions."""
         is_blob = None if self.is_blob is None else self.is_blob[index]
         return StoredValues(self.strings.thinned(index), is_blob)
