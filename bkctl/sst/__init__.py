@@ -1,1 +1,1 @@
-"""SST files: writing them, and reading them back."""
+"""Write, read and validate RocksDB SST files."""

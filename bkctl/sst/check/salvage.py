@@ -1,16 +1,16 @@
-"""What is left of a damaged SST file: which of its blocks can be read, and a way past the others.
+"""Find the corrupt blocks of an SST file, and produce a copy that readers can get through.
 
-A reader stops at a damaged block. So each such block is written over with one that is whole, of the
-same size, and holds a single deletion, of a key that the damaged block could have held:
+A reader stops at a corrupt block. Each such block is therefore replaced by a valid block of the
+same size that holds a single deletion, of a key that the corrupt block could have held:
 
     varint 0, varint key length, varint value length | key, 8 zeros | value: zeros
     | restart offset 0 (4) | restart count 1 (4) | compression type 0 (1) | checksum (4)
 
-All else stays where it is, so the file keeps its size, its index and its checksums. What the block
-held is lost; who reads such a file must know which keys that can be, and trust it for none of them.
+Nothing else moves, so the file keeps its size, index and checksums. The block's records are lost,
+and the caller must not trust the file for any key in that block's range.
 
-A filter that is damaged costs nothing. Zeros stand for it, which RocksDB takes for a filter of no
-probes: each key may be there.
+A corrupt filter loses no data. It is replaced by zeros, which RocksDB reads as a filter with no
+probes that matches every key.
 
 Source: RocksDB `table/block_based/filter_policy.cc`, `GetBuiltinFilterBitsReader`.
 """
@@ -38,12 +38,12 @@ _PIECE = 1 << 20
 _BLOCKS_AT_A_TIME = 256
 _RESTARTS = bytes(4) + (1).to_bytes(4, "little")
 _NONE = b"\0"
-# A filter of so few bytes is one of no keys: it lets none through.
+# RocksDB treats a filter this short as empty: it matches no key.
 _EMPTY_FILTER = 5
 
 
 class LostBlock(Struct, frozen=True):
-    """A block that cannot be read: its keys lie in `[lower, upper]`, user keys; `what` says why."""
+    """An unreadable data block with user keys in `[lower, upper]`; `what` is the error message."""
 
     handle: BlockHandle
     lower: bytes
@@ -52,7 +52,7 @@ class LostBlock(Struct, frozen=True):
 
 
 class CorruptBlocks(Struct, frozen=True):
-    """What of a file cannot be read: data blocks, in key order, and filters."""
+    """The unreadable data blocks (in key order) and filter blocks of an SST file."""
 
     blocks: tuple[LostBlock, ...]
     filters: tuple[BlockHandle, ...] = ()
@@ -62,10 +62,10 @@ class CorruptBlocks(Struct, frozen=True):
 
 
 def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlocks:
-    """Read all of a store's file, whose first user key is `smallest_key`.
+    """Read an entire SST file, whose first user key is `smallest_key`; return its corrupt blocks.
 
-    Raises CorruptionError or StorageError where what describes the data is damaged: then the whole
-    file is lost.
+    Raise CorruptionError or StorageError if the footer, index or other metadata is unreadable, in
+    which case the entire file is lost.
     """
     sst = SstReader(reader, name, ingested=True)
     filters = list[BlockHandle]()
@@ -81,7 +81,9 @@ def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlo
 
 
 def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator[LostBlock]:
-    """The lost ones of some blocks; `before` is what no key of the first of them is below."""
+    """Yield the unreadable blocks in `group`; `before` is a lower bound for the
+    first one's keys.
+    """
     first = 0
     try:
         while first < len(group):
@@ -100,26 +102,31 @@ def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator
 
 
 class Patch:
-    """Makes what stands for the lost blocks of one file."""
+    """Builds a copy of an SST file in which valid placeholder blocks replace the corrupt ones."""
 
     def __init__(self, reader: SstSource, name: str) -> None:
-        """Raises CorruptionError, StorageError."""
+        """Read the file's footer; raise CorruptionError or StorageError on failure."""
         self._reader, self._name = reader, name
         self._footer = SstReader(reader, name, ingested=True).footer
 
     def filler(self, lost: LostBlock) -> bytes:
-        """A block with its trailer; CorruptionError where none fits."""
-        # Its one record must come behind all of the block before, and not behind the separator.
+        """Return a placeholder for a lost block, with trailer; raise
+        CorruptionError if none fits.
+        """
+        # Its single key must sort after the previous block and not after this block's separator.
         key, handle = lost.lower + b"\0", lost.handle
         content = _one_deletion(key, handle.size) if key < lost.upper else b""
         if not content:
-            raise CorruptionError(f"{lost.what}; and no other block can stand for it")
+            raise CorruptionError(
+                f"{lost.what}; the block cannot be skipped because no placeholder block fits "
+                "in its place"
+            )
         return self._with_trailer(content, handle)
 
     def pieces(self, damage: CorruptBlocks) -> Iterator[bytes]:
-        """The whole file with what is damaged written over; that is not read.
+        """Yield the entire file in chunks, with the corrupt blocks replaced and not read.
 
-        Raises CorruptionError where other bytes cannot be read, and as `filler`.
+        Raise CorruptionError if other bytes cannot be read or a placeholder does not fit.
         """
         fillers = {block.handle: partial(self.filler, block) for block in damage.blocks}
         fillers |= {handle: partial(self._open_filter, handle) for handle in damage.filters}
@@ -131,9 +138,12 @@ class Patch:
         yield from self._bytes(at, self._reader.size)
 
     def _open_filter(self, handle: BlockHandle) -> bytes:
-        """A filter that lets every key through, with its trailer."""
+        """Return a filter block that matches every key, with its trailer."""
         if handle.size <= _EMPTY_FILTER:
-            raise CorruptionError(f"{self._name}: the filter at {handle.offset} is damaged")
+            raise CorruptionError(
+                f"{self._name}: the filter block at offset {handle.offset} is corrupt and too "
+                "small to be replaced"
+            )
         return self._with_trailer(bytes(handle.size), handle)
 
     def _with_trailer(self, content: bytes, handle: BlockHandle) -> bytes:
@@ -149,13 +159,18 @@ class Patch:
             except StorageError as e:
                 raise CorruptionError(str(e)) from None
             if not piece:
-                raise CorruptionError(f"{self._name}: ends at {at}, before its size")
+                raise CorruptionError(
+                    f"{self._name}: the SST file is truncated: it ends at offset {at}, before "
+                    "its expected size"
+                )
             yield piece
             at += len(piece)
 
 
 def _one_deletion(key: bytes, size: int) -> bytes:
-    """A plain block of `size` bytes: a deletion, with a value that fills it; empty if none fits."""
+    """Return an uncompressed block of `size` bytes with one padded deletion, or
+    b"" if none fits.
+    """
     head = b"\0" + encode_uvarint(len(key) + TRAILER_SIZE)
     room = size - len(head) - len(key) - TRAILER_SIZE - len(_RESTARTS)
     for width in range(1, 6):
@@ -163,7 +178,7 @@ def _one_deletion(key: bytes, size: int) -> bytes:
             break
         length = encode_uvarint(room - width)
         if len(length) < width:
-            # One byte more than it needs, as no other fits.
+            # Pad the varint by one byte, as no minimal encoding gives the exact size.
             length = length[:-1] + bytes([length[-1] | 0x80, 0])
         if len(length) == width:
             return head + length + key + bytes(TRAILER_SIZE + room - width) + _RESTARTS

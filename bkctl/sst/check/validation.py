@@ -1,17 +1,16 @@
-"""Checks all of an SST file: whether RocksDB can be given it, as what it takes on trust is true.
+"""Validate an SST file's structure, so that it is safe to pass to RocksDB.
 
-RocksDB checks the checksums of blocks, and little of what they say: in a file that was made by
-someone who means harm, or damaged before its checksums were made, a wrong length ends the process.
-So what it would follow without a look is looked at before, in this order:
+RocksDB verifies block checksums but little of the contents. In a malicious file, or one that was
+corrupted before its checksums were computed, a wrong length crashes the process. Everything that
+RocksDB trusts is therefore checked first, in this order:
 
-- the footer, and the blocks that describe others: each whole, in a place of its own, and of a form
-  that RocksDB writes;
-- the index: its separators ascend, and its blocks lie one behind the other;
-- every data block: its entries fit it and its restart points, and its keys ascend and are where
-  the index says.
+- the footer and metadata blocks: each is valid, overlaps no other, and has a form RocksDB writes;
+- the index: its separators ascend, and its blocks follow one another;
+- every data block: its entries match its size and restart points, and its keys ascend and agree
+  with the index.
 
-`verify` goes on behind damage, and adds what RocksDB does not care for. Whether the records make
-sense is for the rooms above.
+`verify` also continues past corruption, and reports flaws that RocksDB ignores. The meaning of the
+records is checked by higher layers.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ from bkctl.sst.format.index import BINARY_SEARCH, TWO_LEVEL, IndexEntry, IndexSh
 from bkctl.sst.read.batch_decoder import Columns, decode_blocks, row_counts
 from bkctl.sst.read.reader import INDEX, PROPERTIES, SstReader
 
-# As much as stays in a processor's cache while it is looked at.
+# Small enough to stay in the CPU cache while it is checked.
 _PLAIN_BYTES = 1 << 20
 _BLOCKS_AT_A_TIME = 256
-# Of so few stored bytes records are looked at one by one sooner than as columns.
+# Up to this many stored bytes, checking record by record is faster than vectorized checking.
 _SMALL_GROUP = 4 << 10
 _KIND_MASK = np.uint64(0xFF)
 _MAX_TRAILER = (1 << 64) - 1
-# A user key and the trailer less than the largest one: records in this order are in RocksDB's.
+# A user key and its inverted trailer, which sort in RocksDB's internal key order.
 _Order = tuple[bytes, int]
 _BEFORE_ALL: _Order = (b"", -1)
 USER_KEY_FORMAT = 3
@@ -47,7 +46,7 @@ _DELTA_FORMAT = 4
 _PARTITIONED_FILTER = "partitionedfilter."
 _FULL_FILTER = "fullfilter."
 _FILTERS = (_FULL_FILTER, _PARTITIONED_FILTER, "filter.")
-# What a file may hold besides, as far as RocksDB has ever written it.
+# All other metadata blocks that RocksDB has ever written.
 _OTHERS = frozenset(
     {
         INDEX,
@@ -62,28 +61,28 @@ _OTHERS = frozenset(
 
 
 EntriesCallback = Callable[[int, list[bytes], list[bytes]], None]
-"""Takes (offset, user keys, values) of a data block; raises CorruptionError for what is damage."""
+"""Receives a data block's (offset, user keys, values); raises CorruptionError if they are bad."""
 
 
 def check_sound(
     reader: SstSource, name: str, advance: Callable[[int], None] = lambda size: None
 ) -> None:
-    """Raise CorruptionError, which names the file and the place, for what RocksDB would trip over.
+    """Validate an entire SST file; raise CorruptionError with the offset of the first problem.
 
-    The file is to hold plain values only, each key once, as those of a backup do. `advance` is
-    told how many more bytes have been read, and may raise to stop. Raises StorageError where the
-    file cannot be read.
+    The file must hold only values, with each key once, as backup files do. `advance` is called with
+    the number of bytes read, and may raise to stop the check. Raise StorageError if the file cannot
+    be read.
     """
     SstCheck(SstReader(reader, name), FirstDamage(name), advance=advance).check()
 
 
 def check_ends(reader: SstSource, name: str) -> None:
-    """Check what taking a file in reads: of the data only the first and the last block."""
+    """Validate the parts of an SST file that ingestion reads: metadata, first and last block."""
     SstCheck(SstReader(reader, name), FirstDamage(name)).check_ends()
 
 
 def check_outline(reader: SstSource, name: str) -> None:
-    """Check all but the data, of any store's file, whatever records it holds."""
+    """Validate the metadata and index of any SST file, without reading its data blocks."""
     for _ in sound_index(SstReader(reader, name, ingested=True)):
         pass
 
@@ -91,15 +90,15 @@ def check_outline(reader: SstSource, name: str) -> None:
 def sound_index(
     sst: SstReader, damaged_filters: list[BlockHandle] | None = None
 ) -> Iterator[IndexEntry]:
-    """Check all but the data of a file, and yield the entries of its index; CorruptionError.
+    """Validate an SST file's metadata and yield its index entries; raise CorruptionError if bad.
 
-    With `damaged_filters`, filters that cannot be read are added to it, and are no error.
+    If `damaged_filters` is given, unreadable filter blocks are appended to it instead of raising.
     """
     return SstCheck(sst, FirstDamage(sst.name), damaged_filters=damaged_filters).index()
 
 
 class _Place(Struct, frozen=True, order=True):
-    """Where a block lies, its trailer included."""
+    """The byte range of a block, including its trailer, and the block's name."""
 
     start: int
     end: int
@@ -111,15 +110,15 @@ def _place(handle: BlockHandle, what: str) -> _Place:
 
 
 def _order(entry: IndexEntry) -> _Order:
-    """Where the separator stands among records: a user key stands behind all records of it."""
+    """Return a separator's sort position; a bare user key sorts after all records of that key."""
     return entry.separator, _MAX_TRAILER if entry.trailer is None else _MAX_TRAILER - entry.trailer
 
 
 class SstCheck:
-    """One pass over one file. It ends at the first damage if `damages` raises it.
+    """One validation pass over an SST file, which stops at the first problem if `damages` raises.
 
-    `gaps` are offsets of bytes that belong to no block, each with what there is to say of them:
-    RocksDB does not care for these.
+    `gaps` lists the offset and a description of each byte range that belongs to no block. RocksDB
+    ignores such gaps.
     """
 
     def __init__(
@@ -131,7 +130,9 @@ class SstCheck:
         on_entries: EntriesCallback | None = None,
         damaged_filters: list[BlockHandle] | None = None,
     ) -> None:
-        """`on_entries` is given the records of all sound data blocks, in key order."""
+        """Prepare the check; `on_entries` receives the records of each valid
+        block, in key order.
+        """
         self._sst, self._damages, self._advance = sst, damages, advance
         self._on_entries, self._damaged_filters = on_entries, damaged_filters
         self.gaps: list[tuple[int, str]] = []
@@ -141,7 +142,7 @@ class SstCheck:
         self._blocks = self._records = self._key_bytes = self._value_bytes = 0
 
     def check(self) -> None:
-        """Look at everything, and at what the properties make of it."""
+        """Check all blocks, and compare the totals with the file's properties."""
         with self._damages.noting(self._sst.footer.metaindex.offset):
             self._sst.check_values_only()
         group: list[IndexEntry] = []
@@ -155,7 +156,7 @@ class SstCheck:
             self._check_sums()
 
     def check_ends(self) -> None:
-        """Look at the first and the last block of data, and at what leads to all."""
+        """Check the metadata, the index, and the first and last data blocks."""
         self._sst.check_values_only()
         last: IndexEntry | None = None
         for entry in self.index():
@@ -167,7 +168,7 @@ class SstCheck:
             self._check_block(last)
 
     def index(self) -> Iterator[IndexEntry]:
-        """Look at all but the data, and yield the entries of the index, in order."""
+        """Check everything except the data blocks, and yield the index entries in order."""
         sst, damages = self._sst, self._damages
         shape = self._find_shape()
         end_of_data = self._check_places(shape)
@@ -178,15 +179,20 @@ class SstCheck:
                 with damages.noting(at):
                     for entry in sst.partition_entries(top.handle, shape):
                         if (order := _order(entry)) < before:
-                            damages.add(at, "the index's separators do not ascend")
+                            damages.add(at, "the SST index's separators do not ascend")
                         if shape.type == TWO_LEVEL and order > _order(top):
-                            damages.add(at, "the index's two levels contradict each other")
+                            damages.add(at, "the SST index's two levels contradict each other")
                         if entry.handle.offset < self._data_end:
-                            raise CorruptionError("the index leads to the same blocks twice")
+                            raise CorruptionError("the SST index points to the same blocks twice")
                         if entry.handle.end > end_of_data:
-                            raise CorruptionError("the index leads to a block that is no data")
+                            raise CorruptionError(
+                                "the SST index points outside the file's data blocks"
+                            )
                         if entry.handle.offset > self._data_end:
-                            what = f"the index skips from {self._data_end} to {entry.handle.offset}"
+                            what = (
+                                f"the index skips from offset {self._data_end} to "
+                                f"{entry.handle.offset}"
+                            )
                             self.gaps.append((self._data_end, what))
                         before, self._data_end = order, entry.handle.end
                         yield entry
@@ -202,30 +208,37 @@ class SstCheck:
             with self._damages.noting(self._sst.footer.offset):
                 if noted not in (0, version):
                     raise CorruptionError(
-                        f"the footer says format {version}, the properties {noted}"
+                        f"the footer says format version {version}, but the table properties say "
+                        f"{noted}"
                     )
                 if shape.delta_values and version < _DELTA_FORMAT:
                     raise CorruptionError(
-                        f"an index with delta values in a file of format {version}"
+                        f"the index has delta-encoded values, which SST format version {version} "
+                        "does not allow"
                     )
                 if shape.user_keys and version < USER_KEY_FORMAT:
-                    raise CorruptionError(f"an index of user keys in a file of format {version}")
+                    raise CorruptionError(
+                        "the index has user keys as separators, which SST format version "
+                        f"{version} does not allow"
+                    )
                 if properties.num_entries and not properties.raw_key_size:
-                    raise CorruptionError("the properties tell of records without keys")
+                    raise CorruptionError(
+                        "the table properties report records but a total key size of 0"
+                    )
             return shape
         return IndexShape(BINARY_SEARCH, version >= USER_KEY_FORMAT, version >= _DELTA_FORMAT)
 
     def _check_gap(self, start: int, end: int) -> None:
         if start < end:
-            self.gaps.append((start, f"{end - start} bytes belong to no block"))
+            self.gaps.append((start, f"{end - start} bytes of the SST file belong to no block"))
 
     def _check_places(self, shape: IndexShape) -> int:
-        """Look at all blocks that are no data, but the index, and say where the first one is.
+        """Check the metadata blocks and that none overlap; return the offset of the first one.
 
-        No two may overlap.
+        The contents of the index are not checked here.
         """
         sst, footer = self._sst, self._sst.footer
-        # The index of format 6 is named twice, and is one.
+        # A set, because format 6 refers to the index block twice.
         places = {_Place(footer.offset, footer.offset, "footer")}
         places.add(_place(footer.metaindex, "metaindex"))
         if footer.index is not None:
@@ -233,7 +246,7 @@ class SstCheck:
         with self._damages.noting(footer.metaindex.offset):
             for meta_name, handle in sst.meta_blocks.items():
                 if meta_name not in _OTHERS and not meta_name.startswith(_FILTERS):
-                    what = f"the metaindex names a block {meta_name[:80]!a}, of no known kind"
+                    what = f"the metaindex names a block {meta_name[:80]!a} of an unknown type"
                     self._damages.add(footer.metaindex.offset, what)
                 places.add(_place(handle, meta_name))
                 with self._damages.noting(handle.offset):
@@ -262,7 +275,7 @@ class SstCheck:
             self._damaged_filters.append(handle)
 
     def _check_group(self, entries: list[IndexEntry]) -> None:
-        """Look at blocks of data, as columns where that is worth it, else one by one."""
+        """Check data blocks, in vectorized batches where worthwhile and otherwise one by one."""
         while entries:
             is_small = sum(entry.handle.size for entry in entries) <= _SMALL_GROUP
             count = 0 if is_small else self._check_columns(entries)
@@ -274,10 +287,10 @@ class SstCheck:
             entries = entries[count:]
 
     def _check_columns(self, entries: Sequence[IndexEntry]) -> int:
-        """Look at the first blocks of some, and say at how many.
+        """Check a batch of leading blocks of `entries`, and return how many were checked.
 
-        None is looked at where something is damaged, or unusual, as keys of many KiB are: block by
-        block it can be told, and where.
+        Return 0 for corrupt or unusual data (such as keys of many KiB), so that the caller checks
+        block by block and can locate the problem.
         """
         try:
             blocks = self._sst.read_blocks([entry.handle for entry in entries], _PLAIN_BYTES)
@@ -308,11 +321,11 @@ class SstCheck:
             trailers: list[int] = []
             keys, values = self._sst.read_entries(entry.handle, trailers)
             if not keys:
-                raise CorruptionError("the block holds no records")
+                raise CorruptionError("the data block holds no records")
             if strange := {trailer & 0xFF for trailer in trailers} - {KIND_VALUE}:
                 raise CorruptionError(f"a record is {kind_name(min(strange))}, not a value")
             if not all(map(lt, keys, keys[1:])):
-                raise CorruptionError("keys do not ascend")
+                raise CorruptionError("the data block's keys do not ascend")
             self._count(len(keys), sum(map(len, keys)), sum(map(len, values)))
             first, last = _MAX_TRAILER - trailers[0], _MAX_TRAILER - trailers[-1]
             self._check_order(entry, (keys[0], first), (keys[-1], last))
@@ -325,17 +338,21 @@ class SstCheck:
         self._value_bytes += value_bytes
 
     def _check_order(self, entry: IndexEntry, first: _Order, last: _Order) -> None:
-        """A block's first and last key, against the block before it and the index."""
+        """Check a block's first and last key against the previous block and the index."""
         self._blocks += 1
         before, self._separator = self._separator, _order(entry)
         last_key, self._last_key = self._last_key, last[0]
         at = entry.handle.offset
         if last_key is not None and first[0] <= last_key:
-            self._damages.add(at, "keys do not ascend")
+            self._damages.add(at, "keys do not ascend from one data block to the next")
         if last > self._separator or first <= before:
-            self._damages.add(at, "the block's keys are not where the index says")
+            self._damages.add(
+                at, "the data block's keys are outside the range that the index gives for it"
+            )
         if entry.first_key not in (None, first[0]):
-            self._damages.add(at, "the index names another first key")
+            self._damages.add(
+                at, "the data block's first key differs from the first key in the index"
+            )
 
     def _check_sums(self) -> None:
         properties = self._sst.properties
@@ -347,12 +364,14 @@ class SstCheck:
             ("rocksdb.data.size", properties.data_size, self._data_end),
         ):
             if noted != found:
-                what = f"the property {name} is {noted}, the file has {found}"
+                what = (
+                    f"the property {name} is {noted}, but the actual value in the file is {found}"
+                )
                 self._damages.add(self._sst.footer.offset, what)
 
 
 def _is_usual(columns: Columns) -> bool:
-    """Whether all records are values, and their keys ascend."""
+    """Return whether all records are values and their keys ascend."""
     kinds = columns.trailers & _KIND_MASK
     if (kinds != KIND_VALUE).any():
         return False

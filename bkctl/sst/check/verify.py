@@ -1,13 +1,13 @@
-"""Proves an SST file of a backup whole, or tells all that is wrong with it.
+"""Verify an SST file of a backup and report all corruption in it.
 
-Checksums alone do not cover every byte (the footer before format 6 has none) nor what the blocks
-say of each other. So besides what `soundness` checks this sees that
+Checksums do not cover every byte (the footer has none before format 6), nor the consistency between
+blocks. In addition to the checks in `validation`, this module verifies that:
 
-- the blocks lie side by side from the file's first byte to the footer;
-- the footer is in the one form that RocksDB writes, of the format that the properties show.
+- the blocks are contiguous from the file's first byte to the footer;
+- the footer has the exact form that RocksDB writes, and the format version in the properties.
 
-A single flipped bit is found wherever it is, but for one: between format 4 and 5 in the footer of
-a file whose writer did not note its format among the properties. The two differ in filters only.
+Any single flipped bit is detected, with one exception: a change between format 4 and 5 in the
+footer of a file without a format version property. These formats differ only in their filters.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from bkctl.sst.read.reader import SstReader
 def verify_sst(
     reader: SstSource, name: str, on_entries: EntriesCallback | None = None
 ) -> list[Damage]:
-    """Read all of an SST file and return what is wrong with it; an empty list if nothing is.
+    """Read an entire SST file and return all corruption found; the list is empty if it is valid.
 
-    `on_entries` is given (offset, user keys, values) of each sound data block, in key order; a
-    CorruptionError it raises counts as damage of that block. A damaged block is skipped. Raises
-    only what `reader` and `on_entries` raise otherwise. Files with range deletions, deletions or
-    merge operands, as live stores have them, count as damaged: a backup has none.
+    `on_entries` receives (offset, user keys, values) of each valid data block, in key order; a
+    CorruptionError that it raises is recorded for that block. Corrupt blocks are skipped. Other
+    exceptions from `reader` and `on_entries` propagate. Range deletions, deletions and merge
+    operands, which live stores have, count as corruption because a backup has none.
     """
     damages = DamageList(name)
     try:
@@ -41,11 +41,14 @@ def verify_sst(
     footer = sst.footer
     for flaw in footer.flaws:
         damages.add(footer.offset, flaw)
-    # Of a file with other damage this would say nothing new.
+    # If other corruption was found, these checks would only repeat it.
     if not damages:
         version = footer.format_version
         if sst.properties.index.user_keys != (version >= USER_KEY_FORMAT):
-            damages.add(footer.offset, f"the footer says format {version}, the index another")
+            damages.add(
+                footer.offset,
+                f"the footer says format version {version}, but the index has another format",
+            )
         for offset, what in check.gaps:
             damages.add(offset, what)
     return damages.all()

@@ -1,4 +1,4 @@
-"""The records inside a plain block of an SST file.
+"""Decode the records of an uncompressed SST block, one at a time.
 
     block    entry ... | restart offset (4, LE) ... | [hash buckets, their count (2, LE)]
              | restart count (4, LE; its top bit says that hash buckets are there)
@@ -6,8 +6,8 @@
     key      the first `shared` bytes of the key before, then the tail; `shared` is 0 at a restart
     data key user key, then 8 bytes LE: sequence number << 8 | kind
 
-A block that describes others has the same shape with plain names for keys; index blocks are in
-`index`. Source: RocksDB's table/block_based/block.cc, data_block_footer.cc and db/dbformat.h.
+Metadata blocks have the same layout, with names as keys; see `index` for index blocks. Source:
+RocksDB's table/block_based/block.cc, data_block_footer.cc and db/dbformat.h.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from bkctl.errors import CorruptionError
 KIND_VALUE = 1
 TRAILER_SIZE = 8
 
-# A block of a few megabytes can unfold into gigabytes of keys that share their beginnings, or into
-# millions of objects without content; these are the bounds of what one block may unfold into.
+# A block of a few megabytes can expand to gigabytes of keys with shared prefixes, or to millions of
+# empty records. These limits bound the expansion of one block.
 MAX_BLOCK_ENTRIES = 1 << 16
 MAX_SHARED_BYTES = 16 << 20
 _RESTARTS_AT_A_TIME = 4096
@@ -39,7 +39,7 @@ KIND_NAMES: dict[int, str] = {
     0x18: "a value with a preferred sequence number",
 }
 
-# The trailer of every record in a file made to be ingested: sequence number 0, kind 1.
+# The trailer of every record in a file written for ingestion: sequence number 0, type 1.
 _PLAIN_TRAILER = b"\x01" + bytes(7)
 _HASH_INDEX_BIT = 1 << 31
 # Larger blocks have no hash index, and RocksDB reads all 32 bits as the count.
@@ -47,10 +47,10 @@ _MAX_HASH_INDEXED = 1 << 16
 
 
 def entries_end(block: bytes) -> int:
-    """Return where the entries of `block` end, having checked the restart array behind them."""
+    """Validate a block's restart array and return the offset at which its entries end."""
     size = len(block)
     if size < 8:
-        raise CorruptionError(f"a block of {size} bytes is too short to be one")
+        raise CorruptionError(f"a block of {size} bytes is too short to be a valid SST block")
     end = size - 4
     count = int.from_bytes(block[end:], "little")
     if count & _HASH_INDEX_BIT and size <= _MAX_HASH_INDEXED:
@@ -64,13 +64,13 @@ def entries_end(block: bytes) -> int:
 
 
 def _check_restarts(block: bytes, end: int, count: int) -> None:
-    """Restart points ascend from 0 and lead to entries that share nothing with the key before."""
+    """Check that restart points ascend from 0 and point to entries with no shared key prefix."""
     if end == 0:
         if count != 1 or block[0:4] != bytes(4):
             raise CorruptionError("a block without entries has restart points")
         return
     last = -1
-    # In pieces, because a large block may be nothing but restart points.
+    # Process in chunks, because a large block may consist entirely of restart points.
     for first in range(0, count, _RESTARTS_AT_A_TIME):
         size = min(_RESTARTS_AT_A_TIME, count - first)
         restarts = struct.unpack_from(f"<{size}I", block, end + 4 * first)
@@ -86,9 +86,9 @@ def _check_restarts(block: bytes, end: int, count: int) -> None:
 
 
 def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
-    """Yield (name, value's start, value's end) of the entries of a metaindex or properties block.
+    """Yield (name, value start, value end) for each entry of a metaindex or properties block.
 
-    Raises CorruptionError where an entry does not fit, names do not ascend or are too many.
+    Raise CorruptionError if an entry exceeds the block, or the names are unsorted or too many.
     """
     end = entries_end(block)
     pos = unfolded = entries = 0
@@ -98,14 +98,14 @@ def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
         value_start = pos + unshared
         value_end = value_start + value_size
         if value_end > end or shared > len(name):
-            raise CorruptionError("an entry's lengths run past its block")
+            raise CorruptionError("a metadata entry's lengths run past its block")
         before, name = name, name[:shared] + block[pos:value_start]
         if entries and name <= before:
-            raise CorruptionError(f"the name {name!r:.80} is out of order")
+            raise CorruptionError(f"the metadata entry name {name!r:.80} is out of order")
         unfolded += shared
         entries += 1
         if unfolded > MAX_SHARED_BYTES or entries > MAX_BLOCK_ENTRIES:
-            raise CorruptionError("the block unfolds into more names than any file has")
+            raise CorruptionError("the metadata block has too many or too long entry names")
         yield name, value_start, value_end
         pos = value_end
 
@@ -113,16 +113,16 @@ def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
 def data_entries(
     block: bytes, trailers: list[int] | None = None
 ) -> tuple[list[bytes], list[bytes]]:
-    """Return (user keys, values) of a data block, in its order.
+    """Return the user keys and values of a data block, in order.
 
-    With `trailers`, each record's `sequence number << 8 | kind` is appended to it, and records of
-    all kinds are taken; without, a record that is no plain value is a CorruptionError, as are
-    lengths that do not fit and more records than a block may hold.
+    If `trailers` is given, accept all record types and append each `sequence number << 8 | kind` to
+    it. Otherwise raise CorruptionError for any record that is not a value. Invalid lengths and too
+    many records always raise CorruptionError.
     """
     end = entries_end(block)
-    # This loop is what reading costs: names are local, the usual header (three one-byte numbers,
-    # or a longer value) is read in place, and a key is cut from its trailer while it is put
-    # together. `usual` is the trailer that needs no look; none is when all are asked for.
+    # This is the hot loop: names are local, the common header (three one-byte numbers, or a longer
+    # value length) is parsed inline, and the trailer is split off while the key is assembled.
+    # `usual` is the trailer that needs no handling; it is empty if the caller wants all trailers.
     usual = _PLAIN_TRAILER if trailers is None else b""
     keys: list[bytes] = []
     values: list[bytes] = []
@@ -161,12 +161,14 @@ def data_entries(
         add_value(block[tail_end:value_end])
         pos = value_end
     if pos < end:
-        raise CorruptionError(f"the block has more than {MAX_BLOCK_ENTRIES} records")
+        raise CorruptionError(
+            f"the data block has more than {MAX_BLOCK_ENTRIES} records, the supported maximum"
+        )
     return keys, values
 
 
 def _entry_header(block: bytes, pos: int) -> tuple[int, int, int, int]:
-    """(shared, unshared, value length, position behind them), whatever their lengths."""
+    """Parse an entry header and return (shared, unshared, value length, next position)."""
     usual = block[pos : pos + 3]
     if len(usual) == 3 and max(usual) < 0x80:
         return usual[0], usual[1], usual[2], pos + 3
@@ -177,9 +179,9 @@ def _entry_header(block: bytes, pos: int) -> tuple[int, int, int, int]:
 
 
 def _unusual_key(before: bytes, shared: int, tail: bytes) -> tuple[bytes, bytes]:
-    """(user key, trailer) where the shared part of the key before reaches into its trailer."""
+    """Return (user key, trailer) of an entry whose shared prefix extends into the trailer."""
     if shared > len(before):
-        raise CorruptionError("an entry shares more bytes than the key before it has")
+        raise CorruptionError("a block entry shares more bytes than the previous key has")
     internal_key = before[:shared] + tail
     if len(internal_key) < TRAILER_SIZE:
         raise CorruptionError("a record's key is too short for its sequence number")
@@ -194,5 +196,5 @@ def _take_trailer(trailer: bytes, trailers: list[int] | None) -> None:
 
 
 def kind_name(kind: int) -> str:
-    """Name a record's kind for a message."""
+    """Return a description of a RocksDB record type, for messages."""
     return KIND_NAMES.get(kind, f"of the unknown kind {kind:#04x}")

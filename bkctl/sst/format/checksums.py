@@ -1,4 +1,4 @@
-"""The checksums of an SST file's blocks.
+"""Compute the checksums of an SST file's blocks.
 
     type  name      the 4 bytes stored
        0  none      0
@@ -7,9 +7,9 @@
        3  xxhash64  low half of XXH64, seed 0
        4  xxh3      low half of XXH3 of all bytes but the last, xor last byte * 6B9083D9
 
-Covered are a block's payload and its compression type byte. From format 6 on, a modifier made of a
-number of the file's own and the block's offset is added, so a block moved or taken from another
-file is found out. Source: RocksDB's table/format.cc and util/crc32c.h.
+The checksum covers a block's payload and its compression type byte. From format 6 on, a modifier
+derived from a per-file number and the block's offset is added, which detects a block that was moved
+or taken from another file. Source: RocksDB's table/format.cc and util/crc32c.h.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class ChecksumType(IntEnum):
 
 
 def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) -> int:
-    """The 32-bit number stored for `content` (payload and type byte), before any modifier."""
+    """Return the 32-bit checksum of `content` (payload and type byte), without any modifier."""
     if checksum_type is ChecksumType.CRC32C:
         return masked_crc32c(content)
     if checksum_type is ChecksumType.XXH3:
@@ -51,7 +51,7 @@ def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) ->
 
 
 def context_modifier(base: int, offset: int) -> int:
-    """What format 6 adds to the checksum of what lies at `offset`; 0 where `base` is 0."""
+    """Return the number that format 6 adds to the checksum at `offset`; 0 if `base` is 0."""
     if base == 0:
         return 0
     return base ^ (((offset & _U32) + (offset >> 32)) & _U32)

@@ -1,4 +1,4 @@
-"""Undoes the compression of an SST file's blocks, within a bound set beforehand.
+"""Decompress the blocks of an SST file, with a limit on the output size.
 
     type  codec     payload, format 2 and up        payload, format 0 and 1
        0  none      the block                       the same
@@ -54,10 +54,10 @@ _NAMES = {
 _RAW_DEFLATE = -15
 _LZ4_OLD_HEADER = 8
 _MAX_VARINT = 10
-# The first format whose payloads say their plain size in front, as a varint.
+# The first format in which a payload starts with its uncompressed size as a varint.
 _SIZED_FORMAT = 2
 _USUAL = frozenset({LZ4, LZ4HC, ZSTD})
-# The most that a varint of three bytes can say.
+# The largest value of a three-byte varint.
 _MAX_USUAL = (1 << 21) - 1
 _TRAILER = BLOCK_TRAILER_SIZE
 _U32 = struct.Struct("<I")
@@ -74,28 +74,28 @@ _FAILURES = (
 )
 
 Body = tuple[int, bytes | memoryview]
-"""A codec, and a bare stream of it."""
+"""A compression type and the compressed stream without its size prefix."""
 
 
 class Decompressor:
-    """Plain blocks from the payloads of one file; not for use by two threads at a time."""
+    """Decompresses the block payloads of one SST file; not thread-safe."""
 
     def __init__(self, format_version: int, dictionary: bytes = b"") -> None:
-        """Make one for files of `format_version`; `dictionary` serves zlib, lz4 and zstd."""
+        """Set up for SST format `format_version`; `dictionary` applies to zlib, lz4 and zstd."""
         self._sized = format_version >= _SIZED_FORMAT
         self._dictionary = dictionary
 
     @cached_property
     def _zstd(self) -> zstandard.ZstdDecompressor:
-        """Made when it is needed: it takes 96 KiB, and hundreds of files may be open."""
+        """The zstd context, created lazily: it takes 96 KiB, and hundreds of files may be open."""
         trained = zstandard.ZstdCompressionDict(self._dictionary) if self._dictionary else None
         return zstandard.ZstdDecompressor(dict_data=trained)
 
     def decompress(self, codec: int, payload: bytes | memoryview, limit: int) -> bytes:
-        """Return the plain block, of `limit` bytes at most.
+        """Return the decompressed block, which may be at most `limit` bytes.
 
-        The size a payload declares is checked before memory is taken, and the result against it;
-        raises CorruptionError where they disagree or the payload is no such stream.
+        The declared size is checked before memory is allocated, and again against the result. Raise
+        CorruptionError if the sizes disagree or the payload is invalid.
         """
         if codec == NONE:
             return bytes(payload)
@@ -115,19 +115,21 @@ class Decompressor:
             plain = self._run(codec, body, limit if size is None else size)
         except _FAILURES as e:
             if starved(e):
-                raise MemoryError from None  # the block may well be sound
+                raise MemoryError from None  # the block itself may be valid
             raise CorruptionError(f"{name} cannot decompress the block: {_one_line(e)}") from None
         if size is not None and len(plain) != size:
-            raise CorruptionError(f"the {name} block declares {size} bytes and holds {len(plain)}")
+            raise CorruptionError(
+                f"the {name} block declares {size} bytes and holds {len(plain)} after decompression"
+            )
         return plain
 
     def bodies(
         self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
     ) -> tuple[list[Body], list[int]]:
-        """What `put` takes of blocks, and their plain sizes, until those come to `plain_bytes`.
+        """Return the streams to pass to `put` and their uncompressed sizes, up to `plain_bytes`.
 
-        Nearly all are of lz4 or zstd, and of 128 bytes to 2 MiB. Others are decompressed here, and
-        CorruptionError is raised for those only.
+        Nearly all blocks use lz4 or zstd and have 128 bytes to 2 MiB. Other blocks are decompressed
+        immediately, and only they can raise CorruptionError here.
         """
         sizes: list[int] = []
         bodies: list[Body] = []
@@ -152,9 +154,9 @@ class Decompressor:
         return bodies, sizes
 
     def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
-        """Decompress a stream to its place, which it has to fill; whether that went well.
+        """Decompress a stream into `place`, which it must fill exactly; return whether it did.
 
-        Where it did not, `decompress` has the last word.
+        On failure, call `decompress` for the definitive result or error.
         """
         size = len(place)
         try:
@@ -163,7 +165,7 @@ class Decompressor:
             elif codec == NONE:
                 place[:] = body
             else:
-                # The library would take a stream with its size before it, too, as RocksDB does not.
+                # Unlike RocksDB, the library would also accept a stream with a size prefix.
                 is_bare = _U32.unpack_from(body)[0] != size
                 return is_bare and _lz4_into(body, place, size) == size
         except (*_FAILURES, struct.error, cramjam.DecompressionError):
@@ -173,7 +175,9 @@ class Decompressor:
     def _declared(
         self, codec: int, payload: bytes | memoryview
     ) -> tuple[int | None, bytes | memoryview]:
-        """(the plain size the payload declares if it does, the stream behind it)."""
+        """Split a payload into its declared uncompressed size (or None) and the
+        compressed stream.
+        """
         if codec == SNAPPY:
             return decode_uvarint(bytes(payload[:_MAX_VARINT]), 0)[0], payload
         if self._sized or codec in (ZSTD, ZSTD_TRIAL):
@@ -186,7 +190,7 @@ class Decompressor:
         return None, payload
 
     def _run(self, codec: int, body: bytes | memoryview, bound: int) -> bytes:
-        """Decompress, never past `bound` bytes."""
+        """Return the decompressed stream, producing at most `bound` bytes."""
         if codec in (ZSTD, ZSTD_TRIAL):
             return self._run_zstd(body, bound)
         if codec in (LZ4, LZ4HC):
@@ -200,25 +204,29 @@ class Decompressor:
         if codec == ZLIB:
             inflate = zlib.decompressobj(_RAW_DEFLATE, self._dictionary)
             plain = inflate.decompress(body, bound + 1)
-            return _whole(plain, bound, inflate.eof and not inflate.unused_data)
+            return _checked_output(plain, bound, inflate.eof and not inflate.unused_data)
         stream = bz2.BZ2Decompressor()
         plain = stream.decompress(body, bound + 1)
-        return _whole(plain, bound, stream.eof and not stream.unused_data)
+        return _checked_output(plain, bound, stream.eof and not stream.unused_data)
 
     def _run_zstd(self, body: bytes | memoryview, bound: int) -> bytes:
-        # The library trusts a size in the frame's header over max_output_size: look there first.
+        # The library prefers the frame header's size to max_output_size, so check that first.
         framed = zstandard.frame_content_size(body)
         if framed not in (-1, bound):
-            raise CorruptionError(f"the zstd block declares {bound} bytes, its frame {framed}")
+            raise CorruptionError(
+                f"the zstd block declares {bound} bytes, but its frame header declares {framed}"
+            )
         return self._zstd.decompress(body, max_output_size=bound, allow_extra_data=False)
 
 
-def _whole(plain: bytes, bound: int, ended: bool) -> bytes:
-    """Return `plain` if its stream came to its end, with nothing behind it, within `bound`."""
+def _checked_output(plain: bytes, bound: int, ended: bool) -> bytes:
+    """Return `plain` if its stream ended cleanly within `bound` bytes; raise CorruptionError if
+    not.
+    """
     if len(plain) > bound:
-        raise CorruptionError(f"the block holds more than the {bound} bytes it may")
+        raise CorruptionError(f"the block decompresses to more than the {bound} bytes allowed")
     if not ended:
-        raise CorruptionError("the compressed stream is cut short or has bytes behind its end")
+        raise CorruptionError("the block's compressed stream is truncated or has trailing bytes")
     return plain
 
 

@@ -1,4 +1,4 @@
-"""Compresses the blocks of one file; `compression` undoes it, and tells the format."""
+"""Compress the blocks of an SST file; see `compression` for the format and decompression."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from bkctl.sst.format.compression import LZ4, LZ4HC, NONE, SNAPPY, ZSTD
 
 Compress = Callable[[memoryview], bytes]
 
-# On blocks of rows it is at least a fifth faster than level 3, and within 5 % in size.
+# On table rows, level 1 is at least 20% faster than level 3, and within 5% in size.
 _ZSTD_LEVEL = 1
-# The quick way serves where it leaves no more than so many times the bytes.
+# The fast mode is used while its output is at most this many times the normal size.
 _TOLERATED = 1.02
-# Blocks before the first trial, and between two: while the quick way serves, and while it does not.
+# Blocks before the first trial, and between trials while the fast mode is on and off.
 _FIRST, _WHILE_QUICK, _WHILE_NOT = 4, 64, 256
-# A block that comes to so much more or less than the one that was tried has other data.
+# A change in compression ratio by this fraction indicates different data and forces a trial.
 _OTHER = 0.1
 
 
 def compressor(codec: str, level: int | None) -> tuple[int, Compress]:
-    """The compression type, and what makes a payload (without the plain size before it).
+    """Return the compression type and a function that compresses a block, without size prefix.
 
-    `codec` is one of `zstd`, `lz4`, `snappy`, `none`; `level` None is its fastest.
+    `codec` is `zstd`, `lz4`, `snappy` or `none`. A `level` of None selects the fastest level.
     """
     if codec == "zstd":
         return ZSTD, FastZstd() if level is None else zstandard.ZstdCompressor(level=level).compress
@@ -42,18 +42,18 @@ def compressor(codec: str, level: int | None) -> tuple[int, Compress]:
 
 
 class FastZstd:
-    """Level 1, or a quicker way for as long as that comes to as little.
+    """A zstd level 1 compressor that switches to a faster mode while that compresses as well.
 
-    The quick one looks for repeats at fewer places, and gives no shorter codes to frequent bytes.
-    That takes a third less time. It costs nothing where all that is not repeated is random: hashes,
-    ciphertext, what is compressed already. Text and numbers come out up to twice as large, so now
-    and then a block is tried both ways.
+    The fast mode searches fewer positions for matches and skips entropy coding of literals, which
+    takes a third less time. It loses nothing if all unrepeated bytes are random (hashes,
+    ciphertext, compressed data). Text and numbers can be twice as large, so a block is periodically
+    compressed both ways.
     """
 
     def __init__(self) -> None:
         self._usual = zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress
         self._before_trial = _FIRST
-        # What the block that was tried came to the quick way, by its size; 0 if that was too much.
+        # The fast mode's output-to-input ratio in the last trial; 0 if the fast mode is off.
         self._share = 0.0
 
     @cached_property
@@ -62,7 +62,7 @@ class FastZstd:
         return zstandard.ZstdCompressor(compression_params=how).compress
 
     def __call__(self, plain: memoryview) -> bytes:
-        """The frame of a block, which is not empty."""
+        """Compress a non-empty block and return the zstd frame."""
         self._before_trial -= 1
         is_due = self._before_trial < 0
         if not (self._share or is_due):
@@ -72,6 +72,8 @@ class FastZstd:
         if not is_due and abs(share - self._share) <= _OTHER * self._share:
             return quick
         usual = self._usual(plain)
-        serves = len(quick) <= _TOLERATED * len(usual)
-        self._share, self._before_trial = (share, _WHILE_QUICK) if serves else (0.0, _WHILE_NOT)
+        is_good_enough = len(quick) <= _TOLERATED * len(usual)
+        self._share, self._before_trial = (
+            (share, _WHILE_QUICK) if is_good_enough else (0.0, _WHILE_NOT)
+        )
         return usual

@@ -1,4 +1,4 @@
-"""How damage in an SST file is told: always with the file and the offset of the block it is in."""
+"""Report corruption in an SST file, always with the file name and the offset of the block."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bkctl.errors import CorruptionError
 
 
 class Damage(Struct, frozen=True):
-    """One thing wrong with a file; `offset` is that of the block or footer it was found in."""
+    """One instance of corruption in a file; `offset` is that of the affected block or footer."""
 
     file: str
     offset: int
@@ -23,7 +23,7 @@ class Damage(Struct, frozen=True):
 
 @contextmanager
 def located(file: str, offset: int) -> Iterator[None]:
-    """Give a CorruptionError raised inside its place: file and offset in front of its text."""
+    """Prefix any CorruptionError raised within the block with the file name and offset."""
     try:
         yield
     except CorruptionError as e:
@@ -31,21 +31,21 @@ def located(file: str, offset: int) -> Iterator[None]:
 
 
 class DamageList:
-    """The damage of one file: each once, in the order found, and no more than `LIMIT`.
+    """The distinct instances of corruption in one file, in the order found, up to `LIMIT`.
 
-    A file of nothing but damage would otherwise fill the memory with what is wrong with it.
+    The limit keeps a completely corrupt file from exhausting memory.
     """
 
     LIMIT = 1000
 
     def __init__(self, file: str) -> None:
-        """Make an empty list for the file named `file`."""
+        """Create an empty list for the file named `file`."""
         self._file = file
         self._found: dict[Damage, None] = {}
         self._more = False
 
     def add(self, offset: int, what: str) -> None:
-        """Add damage found at `offset`."""
+        """Record the corruption `what` at `offset`."""
         damage = Damage(self._file, offset, what)
         if len(self._found) < self.LIMIT:
             self._found[damage] = None
@@ -53,7 +53,7 @@ class DamageList:
             self._more = True
 
     def add_error(self, offset: int, error: CorruptionError) -> None:
-        """Add what `error` says, at the place it names itself, or else at `offset`."""
+        """Record `error` at the offset named in its message, or at `offset` if it names none."""
         text = str(error)
         start = f"{self._file}: at offset "
         if text.startswith(start):
@@ -63,7 +63,7 @@ class DamageList:
 
     @contextmanager
     def noting(self, offset: int) -> Iterator[None]:
-        """Add a CorruptionError raised inside, which ends there, as `add_error` does."""
+        """Catch a CorruptionError raised within the block and record it with `add_error`."""
         try:
             yield
         except CorruptionError as e:
@@ -73,15 +73,21 @@ class DamageList:
         return bool(self._found)
 
     def all(self) -> list[Damage]:
-        """Return the damage; the last one says so if there was more than the list holds."""
+        """Return the recorded corruption, plus a final note if `LIMIT` was exceeded."""
         found = list(self._found)
         if self._more:
-            found.append(Damage(self._file, 0, f"more damage than the {self.LIMIT} places above"))
+            found.append(
+                Damage(
+                    self._file,
+                    0,
+                    f"the file has more corruption than the {self.LIMIT} places listed above",
+                )
+            )
         return found
 
 
 class FirstDamage(DamageList):
-    """Raises the first damage as a CorruptionError, which tells its place."""
+    """A DamageList that raises the first corruption as a CorruptionError with its location."""
 
     def add(self, offset: int, what: str) -> None:
         raise CorruptionError(str(Damage(self._file, offset, what))) from None

@@ -1,4 +1,4 @@
-"""Where the bytes of an SST file come from: a local file, or anything that reads ranges."""
+"""Provide random access to the bytes of an SST file, local or otherwise, with caching."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bkctl.process.shortage import reason_of
 
 
 class SstSource(Protocol):
-    """A file of known size whose bytes can be read anywhere."""
+    """A file of known size that can be read at any offset."""
 
     @property
     def size(self) -> int:
@@ -19,15 +19,15 @@ class SstSource(Protocol):
         ...
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """Return the `length` bytes at `offset`; fewer only where the file ends before."""
+        """Return `length` bytes at `offset`, or fewer only at the end of the file."""
         ...
 
 
 class FileReader:
-    """A local file, open from the start until `close`; also a context manager."""
+    """Reads a local file at any offset until `close`; also a context manager."""
 
     def __init__(self, path: Path | str) -> None:
-        """Open `path`; StorageError if that fails."""
+        """Open `path`; raise StorageError on failure."""
         self._path = path
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -55,7 +55,7 @@ class FileReader:
         return data
 
     def fileno(self) -> int:
-        """The open file's descriptor."""
+        """Return the file descriptor of the open file."""
         return self._fd
 
     def close(self) -> None:
@@ -72,17 +72,17 @@ class FileReader:
 
 
 class CachedReader:
-    """Reads through two kept pieces: the file's tail and the last stretch read ahead.
+    """A reader that caches the end of the file and one readahead buffer.
 
-    A file's footer, properties and index stand at its end, so for most files one read of the tail
-    is all that opening one takes.
+    The footer, properties and index are at the end of an SST file, so opening most files takes a
+    single read.
     """
 
     TAIL = 64 << 10
     AHEAD = 1 << 20
 
     def __init__(self, reader: SstSource) -> None:
-        """Read the tail of `reader`."""
+        """Read and cache the last 64 KiB of `reader`."""
         self._reader = reader
         self.size = reader.size
         self._tail_start = max(0, self.size - self.TAIL)
@@ -91,10 +91,10 @@ class CachedReader:
         self._ahead = b""
 
     def read(self, offset: int, length: int, ahead_to: int = 0) -> bytes:
-        """Return exactly the `length` bytes at `offset`, which must lie inside the file.
+        """Return exactly `length` bytes at `offset`, which must be inside the file.
 
-        What has to be fetched is fetched up to 1 MiB ahead, though not past the offset `ahead_to`.
-        Raises CorruptionError if the file turns out shorter than its size.
+        On a cache miss, read up to 1 MiB ahead, but not past the offset `ahead_to`. Raise
+        CorruptionError if the file is shorter than its reported size.
         """
         end = offset + length
         if offset >= self._tail_start:
@@ -102,7 +102,7 @@ class CachedReader:
         kept = offset - self._ahead_start
         if kept < 0 or end > self._ahead_start + len(self._ahead):
             wanted = max(length, min(self.AHEAD, ahead_to - offset))
-            # The old stretch goes first: with large blocks there must not be two of them.
+            # Free the old buffer first, so that two large blocks are never held at once.
             self._ahead = b""
             fetched = self._fetch(offset, wanted)
             if wanted == length:
@@ -110,22 +110,23 @@ class CachedReader:
             self._ahead_start, self._ahead, kept = offset, fetched, 0
         content = self._ahead[kept : kept + length]
         if kept + length == len(self._ahead):
-            # Nobody asks for the last of it again: with many files open, that adds up.
+            # A consumed buffer is not read again, and the memory adds up over many open files.
             self._ahead = b""
         return content
 
     def forget(self) -> None:
-        """Give up the stretch that was read ahead."""
+        """Drop the readahead buffer."""
         self._ahead = b""
 
     def forget_tail(self) -> None:
-        """Give up the file's tail."""
+        """Drop the cached end of the file."""
         self._tail_start, self._tail = self.size, b""
 
     def _fetch(self, offset: int, length: int) -> bytes:
         data = self._reader.read_at(offset, length)
         if len(data) != length:
             raise CorruptionError(
-                f"the file ends at {offset + len(data)}, before its size of {self.size} bytes"
+                f"the SST file is truncated: the file ends at {offset + len(data)}, before its "
+                f"size of {self.size} bytes"
             )
         return data

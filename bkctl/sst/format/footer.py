@@ -1,4 +1,4 @@
-"""The outline of an SST file (RocksDB's block-based table): footer, block handles, block trailers.
+"""Parse and encode the footer and block handles of an SST file (RocksDB's block-based table).
 
     file     data blocks | filter, index, dictionary and tombstone blocks | properties | metaindex
              | footer
@@ -32,10 +32,10 @@ FOOTER_SIZE = 53
 LEGACY_FOOTER_SIZE = 48
 MAX_FORMAT_VERSION = 6
 
-# No block may be larger, stored or plain: far above what RocksDB writes (the block size, or one
-# record if that is longer), low enough that a false length cannot take the machine's memory.
+# The size limit for a block, compressed or not. It is far above what RocksDB writes (the block
+# size, or one longer record), but keeps a corrupt length from exhausting memory.
 MAX_BLOCK_SIZE = 64 << 20
-# Blocks that describe others (index, properties, metaindex) stay in memory while data is read.
+# Metadata blocks (index, properties, metaindex) stay in memory while the data is read.
 MAX_META_BLOCK_SIZE = 16 << 20
 
 _MAGIC = (0x88E241B785F4CFF7).to_bytes(8, "little")
@@ -46,23 +46,23 @@ _CONTEXT_FORMAT = 6
 
 
 class BlockHandle(Struct, frozen=True):
-    """Where a block's payload lies in the file, in bytes."""
+    """The offset and size of a block's payload in the file, in bytes."""
 
     offset: int
     size: int
 
     @property
     def end(self) -> int:
-        """The offset behind the block and its trailer, where the next block starts."""
+        """The offset after the block and its trailer, where the next block starts."""
         return self.offset + self.size + BLOCK_TRAILER_SIZE
 
 
 class Footer(Struct, frozen=True):
-    """What the end of the file says.
+    """The parsed footer of an SST file; `offset` is the position of the footer itself.
 
-    `index` is None in format 6, where the metaindex names it. `offset` is the footer's own.
-    `flaws` are departures from the one form RocksDB writes that leave the footer readable (padding
-    that is not zero, overlong varints): no checksum covers these bytes before format 6.
+    `index` is None in format 6, where the metaindex locates it. `flaws` are harmless deviations
+    from the form that RocksDB writes (non-zero padding, overlong varints); no checksum covers these
+    bytes before format 6.
     """
 
     offset: int
@@ -74,45 +74,47 @@ class Footer(Struct, frozen=True):
     flaws: tuple[str, ...] = ()
 
     def check_handle(self, handle: BlockHandle) -> BlockHandle:
-        """Return `handle` if its block lies before the footer; CorruptionError if not."""
+        """Return `handle` if its block ends before the footer; otherwise raise CorruptionError."""
         if handle.end > self.offset:
             raise CorruptionError(
                 f"a block of {handle.size} bytes at offset {handle.offset} would run past the "
-                f"file's blocks, which end at {self.offset}"
+                f"file's blocks, which end at offset {self.offset}"
             )
         return handle
 
 
 def decode_handle(buf: bytes, pos: int) -> tuple[BlockHandle, int]:
-    """Decode a handle at `pos`: (handle, position behind it); CorruptionError if it is cut."""
+    """Return the block handle at `pos` and the next position; raise
+    CorruptionError if truncated.
+    """
     offset, pos = decode_uvarint(buf, pos)
     size, pos = decode_uvarint(buf, pos)
     return BlockHandle(offset, size), pos
 
 
 def is_magic(tail: bytes) -> bool:
-    """Whether a file that ends with these 8 bytes is an SST file."""
+    """Return whether `tail`, the last 8 bytes of a file, is an SST magic number."""
     return tail in (_MAGIC, _LEGACY_MAGIC)
 
 
 def encode_handle(handle: BlockHandle) -> bytes:
-    """Encode a handle."""
+    """Encode a block handle as two varints: offset and size."""
     return encode_uvarint(handle.offset) + encode_uvarint(handle.size)
 
 
 def encode_footer(
     format_version: int, checksum_type: ChecksumType, metaindex: BlockHandle, index: BlockHandle
 ) -> bytes:
-    """The footer of a file of format version 1 to 5."""
+    """Encode the footer of an SST file of format version 1 to 5."""
     handles = encode_handle(metaindex) + encode_handle(index)
     version = format_version.to_bytes(4, "little")
     return bytes([checksum_type]) + handles.ljust(_HANDLES_SIZE, b"\0") + version + _MAGIC
 
 
 def parse_footer(tail: bytes, file_size: int) -> Footer:
-    """Parse the footer from `tail`, the file's last bytes (53 of them, or the whole file).
+    """Parse the footer from `tail`, the file's last 53 bytes (or all of a shorter file).
 
-    Raises CorruptionError where it is none, is damaged, or is of a format newer than 6.
+    Raise CorruptionError if the footer is missing or corrupt, or its format is newer than 6.
     """
     magic = tail[-8:]
     if magic == _LEGACY_MAGIC and len(tail) >= LEGACY_FOOTER_SIZE:
@@ -127,12 +129,15 @@ def parse_footer(tail: bytes, file_size: int) -> Footer:
     version = int.from_bytes(raw[-12:-8], "little")
     if not 1 <= version <= MAX_FORMAT_VERSION:
         raise CorruptionError(
-            f"SST format version {version} is not one this reader knows (1 to {MAX_FORMAT_VERSION})"
+            f"unsupported SST format version {version} (bkctl reads versions 1 to "
+            f"{MAX_FORMAT_VERSION})"
         )
     try:
         checksum_type = ChecksumType(raw[0])
     except ValueError:
-        raise CorruptionError(f"unknown checksum type {raw[0]} in the footer") from None
+        raise CorruptionError(
+            f"unknown checksum type {raw[0]} in the footer of the SST file"
+        ) from None
     offset = file_size - FOOTER_SIZE
     if version >= _CONTEXT_FORMAT:
         return _with_context(raw, offset, version, checksum_type)
@@ -156,16 +161,19 @@ def _with_handles(offset: int, version: int, checksum_type: ChecksumType, handle
 
 def _with_context(raw: bytes, offset: int, version: int, checksum_type: ChecksumType) -> Footer:
     if raw[1:5] != _EXTENDED_MAGIC:
-        raise CorruptionError("the footer's extended magic number is wrong")
+        raise CorruptionError("the SST footer's extended magic number is wrong")
     stored = int.from_bytes(raw[5:9], "little")
     base = int.from_bytes(raw[9:13], "little")
     if base == 0:
-        raise CorruptionError("the footer's base context checksum is 0, which it never is")
+        raise CorruptionError(
+            "the SST footer's base context checksum is 0, which RocksDB never writes"
+        )
     computed = stored_checksum(checksum_type, raw[:5] + bytes(4) + raw[9:])
     computed = (computed + context_modifier(base, offset)) & 0xFFFFFFFF
     if computed != stored:
         raise CorruptionError(
-            f"the footer's checksum is {stored:08x}, its content gives {computed:08x}"
+            f"the footer's checksum is {stored:08x}, but the checksum of its content is "
+            f"{computed:08x}"
         )
     size = int.from_bytes(raw[13:17], "little")
     start = offset - BLOCK_TRAILER_SIZE - size

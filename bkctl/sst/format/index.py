@@ -1,4 +1,4 @@
-"""The index of an SST file: which data block holds which keys.
+"""Decode the index of an SST file, which maps keys to data blocks.
 
     entry    varint shared, varint unshared, varint value length, key tail, value
     same, values as deltas (format 4 and up, where the properties say so)
@@ -9,8 +9,8 @@
              before: the block then starts where the one before ends
              with first keys (index type 3) also varint length, the block's first internal key
 
-In a two-level index (type 2) the values of the index lead to blocks of the same shape, and those
-of these to the data. Source: RocksDB's table/block_based/index_builder.cc and table/format.cc.
+In a two-level index (type 2), the top level points to index blocks of the same layout, which point
+to the data. Source: RocksDB's table/block_based/index_builder.cc and table/format.cc.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ HASH_SEARCH = 1
 TWO_LEVEL = 2
 WITH_FIRST_KEY = 3
 
-# Index entries are made one at a time, so this bounds copying, not memory: far above what 16 MiB
-# of an index with one restart in 16 entries can share.
+# Index entries are decoded one at a time, so this bounds copying, not memory. It is far above the
+# shared bytes of a 16 MiB index with a restart point every 16 entries.
 _MAX_SHARED_BYTES = 1 << 30
 
 
 class IndexShape(Struct, frozen=True):
-    """How an index is written: its `type`, whether keys are user keys, values deltas."""
+    """The encoding of an index: its type, and whether it has user keys and delta-encoded values."""
 
     type: int
     user_keys: bool
@@ -45,9 +45,10 @@ class IndexShape(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """One block of the file: no key in it is above `separator` (a user key, as is `first_key`).
+    """The index entry of one block; `separator` is a user key that no key in the block exceeds.
 
-    `trailer` is the separator's sequence number << 8 | kind, where it is an internal key.
+    `first_key` is also a user key. `trailer` is `sequence number << 8 | kind` if the separator is
+    stored as an internal key.
     """
 
     separator: bytes
@@ -57,10 +58,10 @@ class IndexEntry:
 
 
 def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iterator[IndexEntry]:
-    """Yield the entries of an index block; `top` says it is the upper one of two levels.
+    """Yield the entries of an index block; `top` marks the upper level of a two-level index.
 
-    Raises CorruptionError where an entry does not fit, or leads to a block before the one that
-    the entry before leads to (so that no index can lead in circles).
+    Raise CorruptionError if an entry exceeds the block or points before the previous entry's block,
+    which rules out cycles.
     """
     end = entries_end(block)
     with_first_key = shape.type == WITH_FIRST_KEY and not top
@@ -88,9 +89,11 @@ def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iter
         if with_first_key:
             first_key, pos = _first_key(block, pos, end)
         if pos > end or (value_end is not None and pos != value_end):
-            raise CorruptionError("an index entry's value has not the length it should")
+            raise CorruptionError("an index entry's value has the wrong length")
         if handle.size < 0 or handle.offset < lowest:
-            raise CorruptionError("the index leads back to a block before the one it just named")
+            raise CorruptionError(
+                "an index entry points to a block before the previous entry's block"
+            )
         lowest = handle.end
         if shape.user_keys:
             yield IndexEntry(key, handle, first_key)

@@ -1,10 +1,10 @@
-"""The properties block of an SST file: what its writer counted and noted.
+"""Parse the properties block of an SST file, which holds its statistics and settings.
 
     name                                    value
     rocksdb.num.entries, .data.size, ...    varint
     rocksdb.block.based.table.index.type    4 bytes, LE
-    rocksdb.external_sst_file.global_seqno  8 bytes, LE; may be overwritten when a store takes the
-                                            file in, and counts as 0 for the block's checksum then
+    rocksdb.external_sst_file.global_seqno  8 bytes, LE; may be overwritten on ingestion, and then
+                                            counts as 0 for the block's checksum
     rocksdb.compression, .comparator, ...   text
     tikv.min_ts, tikv.max_ts, ...           8 bytes, BE
 
@@ -32,11 +32,11 @@ _INDEX_TYPES = (0, HASH_SEARCH, TWO_LEVEL, WITH_FIRST_KEY)
 
 
 class TableProperties(Struct, frozen=True):
-    """An SST file's properties; a number or text that the file does not have is 0 or empty.
+    """An SST file's table properties; a missing property is 0 or empty.
 
-    Sizes are in bytes. `raw_key_size` counts internal keys (8 bytes more than user keys) before
-    compression, `data_size` data blocks as stored. `format_version` is 0 in files of older
-    writers, whatever their footer says. `user` holds all properties as they are, by name.
+    Sizes are in bytes. `raw_key_size` counts uncompressed internal keys (8 bytes more than user
+    keys), and `data_size` counts data blocks as stored. `format_version` is 0 in files from older
+    writers, regardless of the footer. `user` holds the raw values of all properties by name.
     """
 
     num_entries: int
@@ -60,18 +60,18 @@ class TableProperties(Struct, frozen=True):
 
     @property
     def is_bytewise(self) -> bool:
-        """Whether the file's keys are in the order of their bytes."""
+        """Whether the file's keys are sorted with the bytewise comparator."""
         return self.comparator in _BYTEWISE
 
     def user_u64(self, name: str) -> int | None:
-        """The property `name` as the big-endian number TiKV stores; None if it has none such."""
+        """Return property `name` as TiKV's 8-byte big-endian integer, or None if it is not one."""
         value = self.user.get(name)
         return int.from_bytes(value, "big") if value is not None and len(value) == 8 else None
 
 
 def parse_properties(block: bytes) -> TableProperties:
-    """Parse a plain properties block; CorruptionError where one is not what its name says."""
-    # Hundreds of files may be open, whose names of properties are the same.
+    """Parse an uncompressed properties block; raise CorruptionError for a malformed property."""
+    # Intern the names, which are the same in hundreds of open files.
     user = {
         sys.intern(name.decode("utf-8", "backslashreplace")): block[start:end]
         for name, start, end in meta_entries(block)
@@ -99,7 +99,7 @@ def parse_properties(block: bytes) -> TableProperties:
 
 
 def without_global_seqno(block: bytes) -> bytes:
-    """Return the properties block with the global sequence number as it was first written, 0."""
+    """Return the properties block with the global sequence number reset to its original 0."""
     for name, start, end in meta_entries(block):
         if name == GLOBAL_SEQNO.encode():
             return block[:start] + bytes(end - start) + block[end:]
@@ -109,7 +109,7 @@ def without_global_seqno(block: bytes) -> bytes:
 def _index_shape(user: Mapping[str, bytes]) -> IndexShape:
     index_type = _fixed(user, _INDEX_TYPE, 4)
     if index_type not in _INDEX_TYPES:
-        raise CorruptionError(f"index type {index_type} is not one this reader knows (0 to 3)")
+        raise CorruptionError(f"unsupported SST index type {index_type} (bkctl reads types 0 to 3)")
     return IndexShape(
         index_type,
         user_keys=_number(user, "rocksdb.index.key.is.user.key") != 0,

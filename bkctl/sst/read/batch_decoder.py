@@ -1,6 +1,7 @@
-"""The records of many data blocks at once, as columns: what `blocks` does, without a loop a record.
+"""Decode many data blocks at once into a record batch, without a Python loop per record.
 
-`walk` finds the entries, and `unfold` makes their keys, step by step for all runs at once.
+`entry_offsets` finds the entries and `key_expansion` rebuilds their keys, for all restart intervals
+in parallel.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _CACHE_LINE = 64
 
 
 class Columns(Struct):
-    """Records, by columns; `trailers` are sequence number << 8 | kind.
+    """A batch of records as arrays; `trailers` are `sequence number << 8 | kind`.
 
-    `is_distinct` says that the keys are known to ascend, each above the one before it.
+    `is_distinct` is true if the keys are known to be strictly ascending.
     """
 
     keys: ByteStrings
@@ -39,7 +40,7 @@ class Columns(Struct):
         return len(self.trailers)
 
     def slice(self, start: int, stop: int) -> Columns:
-        """Records `[start, stop)`."""
+        """Return the records at positions `[start, stop)`."""
         return Columns(
             self.keys.slice(start, stop),
             self.trailers[start:stop],
@@ -48,13 +49,13 @@ class Columns(Struct):
         )
 
     def compact(self) -> Columns:
-        """The same records, which keep no others in memory."""
+        """Return a copy that does not keep the buffers of other records alive."""
         keys, values = self.keys.compact(), self.values.compact()
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
 
 class TooManyError(Exception):
-    """Blocks have more records than were to be decoded at once: `share` of them would do."""
+    """Raised if blocks exceed the record limit of a batch; `share` is the fraction that fits."""
 
     def __init__(self, share: float) -> None:
         super().__init__(share)
@@ -64,15 +65,15 @@ class TooManyError(Exception):
 def decode_blocks(
     blocks: PlainBlocks, wanted: Suffixes | None = None, most: int | None = None
 ) -> Columns:
-    """Read plain data blocks, which must follow each other in their file, as columns.
+    """Decode uncompressed data blocks, which must be consecutive in their file, into a batch.
 
-    Records that are not `wanted` may be left out. Raises CorruptionError where lengths do
-    not fit, and for what RocksDB never makes though it could be read: keys over 4 KiB, runs of over
-    1,024 entries, blocks without entries. With `most`, raises TooManyError where it would give
-    more, or their keys would take too much memory.
+    Records that are not `wanted` may be omitted. Raise CorruptionError for invalid lengths, and for
+    unusual blocks: keys over 4 KiB, restart intervals of over 1,024 entries, or no entries. If
+    `most` is given, raise TooManyError if there are more records than that or their keys would take
+    too much memory.
     """
     data = blocks.data
-    # Read in order, it comes into the processor's cache at once; what follows jumps about in it.
+    # Prefetch the buffer into the CPU cache sequentially; the following steps access it randomly.
     data[blocks.start : blocks.stop : _CACHE_LINE].sum(dtype=np.uint8)
     entries = find_entries(data, *find_runs(blocks))
     width = int(entries.key_lengths.max())
@@ -80,7 +81,10 @@ def decode_blocks(
     if most is not None and unfolded > _MAX_UNFOLDED:
         raise TooManyError(_MAX_UNFOLDED / unfolded)
     if width > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
-        raise CorruptionError(f"keys of {width} bytes, or too many of them in a block")
+        raise CorruptionError(
+            f"cannot decode the data blocks as a batch: keys of {width} bytes are too long, "
+            "or there are too many of them"
+        )
     chosen = None if wanted is None else wanted.choose(data, entries)
     if most is not None:
         count = np.count_nonzero(entries.is_there if chosen is None else chosen)
@@ -106,17 +110,17 @@ def decode_blocks(
 
 
 def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:
-    """How many of the records that `decode_blocks` made of some blocks came from each."""
+    """Return the number of records that `decode_blocks` produced from each block."""
     starts = np.cumsum([blocks.start, *blocks.sizes[:-1]])
-    # Values, even empty ones, lie in their blocks, which have something behind them.
+    # Every value, even an empty one, starts inside its block, which ends with a restart array.
     firsts = np.searchsorted(columns.values.starts, starts)
     return np.diff(firsts, append=len(columns))
 
 
 def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64, I64] | None:
-    """(keys as stored, offsets, sizes) of an index block whose entries are all restart points.
+    """Decode an index block of only restart points into (stored keys, offsets, sizes).
 
-    None for any other block: `index_entries` reads those, one entry at a time, and tells damage.
+    Return None for any other block; `index_entries` decodes those and reports corruption.
     """
     plain = PlainBlocks.of([block])
     data = plain.data
@@ -142,25 +146,25 @@ def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64
 
 
 def user_keys(internal_keys: ByteStrings) -> ByteStrings:
-    """Internal keys without their trailers; CorruptionError for one that is too short."""
+    """Strip the trailers from internal keys; raise CorruptionError if a key is too short."""
     if (internal_keys.lengths < TRAILER_SIZE).any():
-        raise CorruptionError("a key is too short for its sequence number")
+        raise CorruptionError("a key in the SST file is too short for its sequence number")
     return internal_keys.trimmed(0, TRAILER_SIZE)
 
 
 def _compare(keys: ByteStrings, shared: I64) -> bool:
-    """Find what keys have in common with those before them; whether all ascend.
+    """Set each key's common prefix length with its predecessor; return whether the keys ascend.
 
-    They are one stride apart, their trailers behind them. `shared` is what an entry says it shares:
-    that may be less, or reach into the trailer.
+    The keys are one stride apart, each followed by its trailer. `shared` is the prefix length
+    stored in each entry, which may be too small or extend into the trailer.
     """
     shorter, common = keys.shorter(), shared
     np.minimum(common[1:], shorter, out=common[1:])
     places = keys.starts[:-1] + common[1:]
-    here, there = keys.data[keys.stride :].take(places), keys.data.take(places)
-    ascends = here > there
-    # Where the first bytes not shared are equal, more than that is common: a restart, mostly.
-    more = np.flatnonzero((here == there) | (common[1:] == shorter))
+    current, previous = keys.data[keys.stride :].take(places), keys.data.take(places)
+    ascends = current > previous
+    # If the first unshared bytes are equal, the common prefix is longer (usually at a restart).
+    more = np.flatnonzero((current == previous) | (common[1:] == shorter))
     if len(more):
         rows = keys.data.reshape(len(keys), -1)
         later, earlier = rows.take(more + 1, axis=0), rows.take(more, axis=0)

@@ -1,6 +1,6 @@
-"""Data blocks of one file between reading and decompressing: sound, and of known plain sizes.
+"""Hold checksum-verified data blocks between reading and decompression.
 
-So those of many files can be decompressed into one buffer, whose size is known only then.
+Their uncompressed sizes are known, so the blocks of many files can share one output buffer.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 
 class PackedBlocks(Struct, frozen=True):
-    """The blocks of the file `name` at the first `handles`, as they are `stored`.
+    """Compressed data blocks of the file `name`, one for each of the leading `handles`.
 
-    `bodies` and `sizes` are as `Decompressor.bodies` gives them.
+    `bodies` and `sizes` are the results of `Decompressor.bodies`.
     """
 
     name: str
@@ -33,19 +33,19 @@ class PackedBlocks(Struct, frozen=True):
         return len(self.sizes)
 
     def first(self, count: int) -> PackedBlocks:
-        """So many of them."""
+        """Return the first `count` blocks."""
         stored, bodies, sizes = self.stored[:count], self.bodies[:count], self.sizes[:count]
         return PackedBlocks(self.name, self.handles, stored, self.codec, bodies, sizes)
 
     def plain(self) -> PlainBlocks:
-        """The blocks in a buffer of their own; raises CorruptionError."""
+        """Decompress the blocks into a new buffer; raise CorruptionError on failure."""
         plain = PlainBlocks.empty(self.sizes)
         unpack([self], plain)
         return plain
 
 
 def unpack(pieces: Sequence[PackedBlocks], room: PlainBlocks) -> None:
-    """Decompress the blocks of all pieces to their places; raises CorruptionError."""
+    """Decompress the blocks of all `pieces` into `room`; raise CorruptionError on failure."""
     places = iter(room)
     for piece in pieces:
         put = piece.codec.put

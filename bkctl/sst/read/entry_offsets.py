@@ -1,8 +1,8 @@
-"""Finds the entries of many data blocks at once, without a loop a record.
+"""Locate the entries of many data blocks at once, without a Python loop per record.
 
-A block's restart points each begin a run of entries that leads to the next (16 of them, mostly).
-Runs are independent of each other: the first entries of all runs of all blocks are read in one
-step, then the second ones, and so on. What is checked is the same as for a block by itself.
+Each restart point of a block starts a run of entries (usually 16) that ends at the next restart
+point. Runs are independent, so one step reads the first entry of every run of every block, the next
+step the second entries, and so on. The checks are the same as for a single block.
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ _MAX_HASH_INDEXED = 1 << 16
 _MAX_VARINT = 5
 _MORE = 0x80
 _SHORT_HEADER = 3
-# By the second byte of a value's length: what it adds to the first one, and its own size.
+# Indexed by the second byte of a value length: its contribution, plus one for the byte itself.
 _LONGER = (np.arange(256, dtype=np.int32) << 7) + (1 - _MORE)
 
 Numbers = npt.NDArray[np.signedinteger[Any]]
-"""Of as few bits as they need: less is moved that way."""
+"""An integer array of the narrowest sufficient type, to reduce memory traffic."""
 
 
 class Entries(Struct):
-    """What entries say of themselves, as matrices: in row `i` the `i`-th of each run.
+    """Entry headers as matrices, in which row `i` holds the `i`-th entry of each run.
 
-    A key has `shared` bytes of the one before it. The others lie where they would if all of it
-    began at `keys`, and the value follows them.
+    A key takes its first `shared` bytes from the previous key. Its other bytes are located as if
+    the entire key started at offset `keys`, and the value follows them.
     """
 
     is_there: Mask
-    """Which runs have so many; lengths of what is not there are 0."""
+    """Which cells hold an entry; the lengths in other cells are 0."""
     shared: Numbers
     key_lengths: Numbers
     keys: I64
     value_lengths: Numbers
 
     def cells(self) -> I64:
-        """Where the matrices, taken for one row, have the entries: in their order."""
+        """Return the flat matrix indexes of all entries, in record order."""
         steps, runs = self.is_there.shape
         by_runs = np.arange(steps * runs).reshape(steps, runs).T.ravel()
         cells: I64 = by_runs[self.is_there.T.ravel()]
@@ -55,13 +55,13 @@ class Entries(Struct):
 
 
 def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
-    """Where each run of entries starts and stops, from the restart arrays of all blocks."""
+    """Return the start and end offsets of each run of entries, from the blocks' restart arrays."""
     data, sizes = blocks.data, np.array(blocks.sizes, np.int64)
     u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
     ends = blocks.start + np.cumsum(sizes)
     starts = ends - sizes
     if (sizes < 8).any():
-        raise CorruptionError("a block is too short to be one")
+        raise CorruptionError("a data block is too short to be valid")
     counts = u32[ends - 4].astype(np.int64)
     entries_end = ends - 4
     hashed = (counts >= _HASH_INDEX_BIT) & (sizes <= _MAX_HASH_INDEXED)
@@ -85,26 +85,28 @@ def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
 
 
 def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
-    """All entries of the runs; all lengths are checked. Raises CorruptionError."""
+    """Parse and validate all entry headers in the runs; raise CorruptionError for bad lengths."""
     entries = _short_entries(data, starts, stops) or _any_entries(data, starts, stops)
     shared, key_lengths = entries.shared, entries.key_lengths
     too_short = (key_lengths < TRAILER_SIZE) & entries.is_there
     if too_short.any() or shared[0].any() or (shared[1:] > key_lengths[:-1]).any():
-        raise CorruptionError("an entry's lengths do not fit its key, or the one before it")
+        raise CorruptionError(
+            "a block entry's lengths are inconsistent with its key or the previous key"
+        )
     return entries
 
 
 def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
-    """The entries if they have short keys, and values below 16 KiB; None if not.
+    """Parse the entries if all have short keys and values under 16 KiB; otherwise return None.
 
-    A run that has ended stays where it is until all have. That is looked at then, once for all:
-    what is read by mistake does no harm.
+    A finished run stays at its end until all runs are finished. The bytes read there are harmless,
+    and are masked out once at the end.
     """
-    # Byte by byte: numpy takes four of those sooner than one number that lies anywhere.
+    # NumPy gathers four single bytes faster than one unaligned integer.
     second, third, fourth = data[1:], data[2:], data[3:]
     position = starts
     steps: list[tuple[I64, U8, U8, U8]] = []
-    # All have as many entries, mostly, and that is a power of two.
+    # Usually all runs have the same number of entries, which is a power of two.
     for step in range(1, _MAX_RUN + 1):
         unshared, low, high = second.take(position), third.take(position), fourth.take(position)
         steps.append((position, unshared, low, high))
@@ -125,11 +127,11 @@ def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
     else:
         return None
     positions, *heads = map(np.array, zip(*steps, strict=True))
-    return _understood(positions, [data.take(positions), *heads], stops)
+    return _decode_short_headers(positions, [data.take(positions), *heads], stops)
 
 
-def _understood(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
-    """What the first four bytes of entries say; None if some need more than those."""
+def _decode_short_headers(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
+    """Decode entry headers from their first four bytes; return None if any header is longer."""
     is_there = positions < stops
     for byte in heads:
         byte *= is_there
@@ -139,7 +141,7 @@ def _understood(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
     is_longer = low >> 7
     value_lengths = (low & 0x7F) + (high << 7) * is_longer
     header_sizes = (is_longer + _SHORT_HEADER) * is_there
-    # No run has ended early; so none has ended late if they all come to what they should.
+    # No run ended early, so none overran if the sizes add up to the expected total.
     sizes = header_sizes + unshared + value_lengths
     if sizes.sum(dtype=np.int64) != (stops - positions[0]).sum():
         raise CorruptionError(_PAST_ITS_BLOCK)
@@ -148,19 +150,22 @@ def _understood(positions: I64, heads: list[U8], stops: I64) -> Entries | None:
 
 
 def _need_more(shared: U8, unshared: U8, low: U8, high: U8) -> bool:
-    """Whether four bytes are not enough for some entries' numbers."""
+    """Return whether any entry header is longer than four bytes."""
     return int((shared | unshared | low & high).max()) >= _MORE
 
 
 def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
-    """The entries, whatever their lengths."""
+    """Parse entry headers of any length; the general, slower path."""
     position, runs = starts, np.arange(len(starts))
     steps: list[tuple[I64, ...]] = []
     while len(runs):
         if len(steps) == _MAX_RUN:
             raise CorruptionError(_TOO_LONG)
         if (len(steps) + 1) * len(starts) > _most_cells(data):
-            raise CorruptionError("runs of entries of very different lengths")
+            raise CorruptionError(
+                "cannot decode the data blocks as a batch: their restart intervals differ "
+                "too much in length"
+            )
         shared, tails = varints(data, position)
         unshared, tails = varints(data, tails)
         value_lengths, tails = varints(data, tails)
@@ -180,24 +185,24 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
     return Entries(is_there, *matrices)
 
 
-_TOO_LONG = f"a run of more than {_MAX_RUN} entries between restart points"
+_TOO_LONG = f"a data block has more than {_MAX_RUN} entries between restart points"
 _PAST_ITS_BLOCK = "an entry's lengths run past its block, or the next restart point"
 
 
 def _most_cells(data: U8) -> int:
-    """How large a matrix may be: one long run among many short ones is not worth the memory."""
+    """Return the matrix size limit; one long run among many short ones would waste memory."""
     return max(len(data) // 4, _FEW_CELLS)
 
 
 def varints(data: U8, pos: I64, limit: int = _MAX_VARINT) -> tuple[I64, I64]:
-    """Varints of at most `limit` bytes at `pos`, and the positions behind them."""
+    """Decode varints of at most `limit` bytes at `pos`; return them and their end positions."""
     byte = data[pos].astype(np.int64)
     numbers, ends = byte & 0x7F, pos + 1
     more = np.flatnonzero(byte >= 0x80)
     shift = 7
     while len(more):
         if shift >= 7 * limit:
-            raise CorruptionError(f"a varint of more than {limit} bytes")
+            raise CorruptionError(f"invalid block entry: a varint of more than {limit} bytes")
         byte = data[ends[more]].astype(np.int64)
         numbers[more] |= (byte & 0x7F) << shift
         ends[more] += 1

@@ -1,14 +1,14 @@
-"""Unfolds the keys of entries: of all, or only of those whose versions are wanted.
+"""Expand prefix-compressed keys, for all entries or only for those in a timestamp range.
 
-Keys of versions end with a timestamp, which can be read without the rest of them: a key shares
-bytes of it only with another version of itself, which is as long.
+An MVCC key ends with a timestamp, which can be read without expanding the key: its bytes are shared
+only with another version of the same key, which has the same length.
 
     run        first key      second         third          fourth
     own bytes  aaaaaaaaTTTT   ........TTTT   .......bTTTT   ..........TT
     wanted     no             no             yes            no
-    unfolded   yes: what the third shares is the first's    no
+    expanded   yes: the third key shares bytes of the first   no
 
-An incremental backup that reads all there is wants few of the versions.
+This speeds up incremental backups, which scan all versions but need few of them.
 """
 
 from __future__ import annotations
@@ -23,20 +23,22 @@ from bkctl.sst.format.blocks import TRAILER_SIZE
 from bkctl.sst.read.entry_offsets import Entries, Numbers
 
 SUFFIX_SIZE = 8
-# Where more of the entries than that are chosen, unfolding all of them costs no more.
+# If more than this fraction of entries is selected, expanding all of them is as fast.
 _WORTHWHILE = 0.5
-# By their count, a mask of the first bytes of a suffix as it lies in memory.
+# Indexed by n: a mask for the first n bytes of a suffix in memory order.
 _FIRST_BYTES = np.array([(1 << 8 * count) - 1 for count in range(SUFFIX_SIZE + 1)], np.uint64)
 
 
 class Suffixes(Struct, frozen=True):
-    """User keys whose last 8 bytes, as a number, lie in `[first, last]`."""
+    """A filter for user keys whose last 8 bytes, as a big-endian number, are in `[first, last]`."""
 
     first: int
     last: int
 
     def choose(self, data: U8, entries: Entries) -> Mask | None:
-        """Which entries have such keys; None where that is not worth leaving the others out."""
+        """Return a mask of the matching entries, or None if filtering is impossible or saves
+        little.
+        """
         suffixes = read_suffixes(data, entries)
         if suffixes is None:
             return None
@@ -47,9 +49,9 @@ class Suffixes(Struct, frozen=True):
 
 
 def read_suffixes(data: U8, entries: Entries) -> U64 | None:
-    """The last 8 bytes of user keys, as numbers.
+    """Return the last 8 bytes of each user key as a number, without expanding the keys.
 
-    None where one is shorter, or shares some of those with a key of another length.
+    Return None if a key is shorter than that, or shares suffix bytes with a key of another length.
     """
     lengths, is_there = entries.key_lengths, entries.is_there
     at = (lengths - (TRAILER_SIZE + SUFFIX_SIZE)) * is_there
@@ -67,9 +69,9 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
 
 
 class SelectedEntries(Struct):
-    """Chosen records in order: their keys, `width` bytes each, and where matrices have the rest.
+    """Selected records in order: their expanded, fixed-width keys and their cells in `Entries`.
 
-    `shared` is what each has in common with the one before, or less.
+    `shared` is a lower bound for each key's common prefix length with the previous key.
     """
 
     keys: U8
@@ -78,9 +80,9 @@ class SelectedEntries(Struct):
 
 
 def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
-    """Unfold the keys of all entries, `width` bytes at most."""
+    """Expand the keys of all entries, which are at most `width` bytes long."""
     steps, runs = entries.shared.shape
-    # Fetched in the order in which they lie: the processor foresees that.
+    # Fetch in memory order, which the CPU prefetches.
     fetched = every(data, width)[entries.keys.T.ravel()].reshape(runs, steps).T.ravel()
     keys = fetched.view(np.uint8).reshape(-1, width)
     _unfold(keys, entries.shared.ravel(), range(0, steps * runs, runs), [runs] * steps)
@@ -89,11 +91,11 @@ def unfold_all(data: U8, entries: Entries, width: int) -> SelectedEntries:
 
 
 def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> SelectedEntries:
-    """Unfold the keys of chosen entries, `width` bytes at most."""
+    """Expand the keys of the `chosen` entries, which are at most `width` bytes long."""
     needed = _needed(entries.shared, chosen)
     steps, runs = needed.shape
     counts = np.count_nonzero(needed, axis=0)
-    # The first ones of all runs, the second ones, and so on; runs that have more come first.
+    # Order by position within the run, with the runs that have more needed entries first.
     order = np.argsort((-counts).astype(np.int16), kind="stable")
     rank = np.empty_like(order)
     rank[order] = np.arange(runs)
@@ -112,16 +114,16 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Selec
     if not len(index):
         return SelectedEntries(np.empty(0, np.uint8), index, index)
     slots = slots[index]
-    # What all between two of them have in common, they have, too.
-    behind = np.concatenate(([0], index[:-1] + 1))
-    common = np.minimum.reduceat(np.take(entries.shared, cells[: index[-1] + 1]), behind)
+    # Two selected keys share at least the minimum prefix of all entries between them.
+    after_previous = np.concatenate(([0], index[:-1] + 1))
+    common = np.minimum.reduceat(np.take(entries.shared, cells[: index[-1] + 1]), after_previous)
     return SelectedEntries(
         keys.view(f"V{width}").ravel()[slots].view(np.uint8), cells[index], common
     )
 
 
 def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:
-    """Give keys the bytes they share: each stretch those of the stretch before, one for one."""
+    """Copy shared prefixes into `keys` in place, from each group of rows to the next group."""
     masks = prefix_masks(keys.shape[1])
     for before, first, size in zip(firsts, firsts[1:], sizes[1:], strict=False):
         here = keys[first : first + size]
@@ -131,7 +133,7 @@ def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[in
 
 
 def _needed(shared: Numbers, chosen: Mask) -> Mask:
-    """The chosen entries, and those before them in their runs that have bytes they share."""
+    """Return a mask of the chosen entries and the earlier entries that supply their prefixes."""
     needed = np.empty_like(chosen)
     wanted = np.zeros_like(shared[0])
     for step in range(len(chosen) - 1, -1, -1):

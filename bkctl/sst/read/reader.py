@@ -1,8 +1,8 @@
-"""Reads an SST file block by block, in Python alone, independent of the library that wrote it.
+"""Read an SST file block by block in pure Python, independently of RocksDB.
 
-Nothing is believed before it is checked: every length against the file and the limits, every
-block against its checksum. All damage is a CorruptionError that names the file and the offset of
-the block it was found in. `format`, `index`, `blocks` and `properties` show the format itself.
+Every length is checked against the file size and the limits, and every block against its checksum.
+All corruption raises a CorruptionError that names the file and the block's offset.
+`bkctl.sst.format` documents the file format.
 """
 
 from __future__ import annotations
@@ -46,27 +46,26 @@ PROPERTIES = "rocksdb.properties"
 INDEX = "rocksdb.index"
 RANGE_DELETIONS = "rocksdb.range_del"
 DICTIONARY = "rocksdb.compression_dict"
-# Of so few entries (some twenty) one after the other is read faster than all in step.
+# Up to this size (about twenty entries), sequential decoding is faster than vectorized decoding.
 _SMALL_INDEX = 1 << 10
-# From this format on, what is compressed says its plain size in the same way.
+# From this format on, compressed blocks declare their uncompressed size in a uniform way.
 _SIZED_FORMAT = 2
-# Reading past so many bytes that nobody wants costs less than another read.
+# Reading through a gap of this size is cheaper than a separate read.
 _NEAR = 32 << 10
 _u32_at = struct.Struct("<I").unpack_from
 
 
 class SstReader:
-    """One SST file, opened through `reader`; `name` is what errors call it.
+    """Reads one SST file through `reader`, which the caller must close; errors show `name`.
 
-    Opening reads the last 64 KiB, which mostly hold all but the data. Not for two threads at a
-    time. `reader` stays the caller's to close.
+    Opening reads the last 64 KiB, which usually contain all metadata. Not thread-safe.
     """
 
     def __init__(self, reader: SstSource, name: str, *, ingested: bool = False) -> None:
-        """Read and check the footer; raises CorruptionError if the file is no sound SST file.
+        """Read and validate the footer; raise CorruptionError if this is not a valid SST file.
 
-        `ingested` accepts a global sequence number that a store wrote into the file when it took
-        it in, which the checksum does not cover.
+        `ingested` accepts a global sequence number written into the file during ingestion, which
+        the checksum does not cover.
         """
         self.name = name
         self._ingested = ingested
@@ -79,7 +78,9 @@ class SstReader:
 
     @cached_property
     def meta_blocks(self) -> Mapping[str, BlockHandle]:
-        """The blocks the metaindex names: properties, filters, and what else there is."""
+        """The handles of the metadata blocks (properties, filters, etc.) by
+        their metaindex name.
+        """
         with located(self.name, self.footer.metaindex.offset):
             block = self._plain_meta(self.footer.metaindex)
             return {
@@ -89,7 +90,7 @@ class SstReader:
 
     @cached_property
     def properties(self) -> TableProperties:
-        """The file's properties; from the tail, so mostly without a further read."""
+        """The file's table properties, usually parsed from the cached end of the file."""
         handle = self._required(PROPERTIES)
         with located(self.name, handle.offset):
             block = self._plain_meta(handle, changed=self._ingested)
@@ -97,20 +98,20 @@ class SstReader:
 
     @property
     def index_handle(self) -> BlockHandle:
-        """Where the index (of two levels, the upper) is."""
+        """The handle of the index block, or of the top level of a two-level index."""
         return self.footer.index or self._required(INDEX)
 
     def index_partitions(self, shape: IndexShape) -> Iterator[BlockHandle]:
-        """Yield the index blocks that lead to data: one, or the lower level of two."""
+        """Yield the index blocks that point to data: the only one, or the lower level of two."""
         for entry in self.index_tops(shape):
             yield entry.handle
 
     def index_tops(self, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield the `index_partitions` with their separators; an index of one level has none."""
+        """Yield `index_partitions` with their separators, which is empty for a one-level index."""
         return self._partitions(shape, self.index_handle)
 
     def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield the data blocks that the index block at `handle` leads to, as yet unread."""
+        """Yield the entries of the index block at `handle`, without reading the data blocks."""
         with located(self.name, handle.offset):
             for entry in index_entries(self._plain_meta(handle), shape):
                 self.footer.check_handle(entry.handle)
@@ -119,7 +120,7 @@ class SstReader:
     def partition_columns(
         self, handle: BlockHandle, shape: IndexShape
     ) -> tuple[list[bytes], Sequence[int], Sequence[int]]:
-        """(separators, offsets, sizes) of the data blocks that an index block leads to."""
+        """Return the separators, offsets and sizes of the data blocks in one index block."""
         with located(self.name, handle.offset):
             block = self._plain_meta(handle)
             columns = None
@@ -146,40 +147,41 @@ class SstReader:
             yield entry.handle
 
     def blocks(self) -> Iterator[BlockHandle]:
-        """Yield the data blocks in the order of the file, which is that of their keys."""
+        """Yield the handles of the data blocks in file order, which is also key order."""
         for entry in self._data_index():
             yield entry.handle
 
     def read_block(self, handle: BlockHandle) -> bytes:
-        """Return a data block, its checksum verified, decompressed."""
+        """Read a data block, verify its checksum, and return it decompressed."""
         with located(self.name, handle.offset):
             return self._plain_data(handle)
 
     def read_blocks(self, handles: Sequence[BlockHandle], plain_bytes: int) -> PlainBlocks:
-        """Return the blocks that `fetch_blocks` gives, decompressed."""
+        """Read data blocks with `fetch_blocks` and return them decompressed."""
         return self.fetch_blocks(handles, plain_bytes).plain()
 
     def fetch_blocks(
         self, handles: Sequence[BlockHandle], plain_bytes: int, *, for_reuse: bool = False
     ) -> PackedBlocks:
-        """Return data blocks, which are in the order of the file, their checksums verified.
+        """Read the data blocks at `handles` (in file order) and return them verified but
+        compressed.
 
-        The file is read in few reads. The blocks end early, but never before the first, once they
-        come to `plain_bytes`, as they are stored or plain. `for_reuse` they tell their codec, if
-        other files can have them as they are.
+        Nearby reads are combined. Reading stops, after at least one block, once the stored or the
+        uncompressed size reaches `plain_bytes`. With `for_reuse`, blocks are tagged with their
+        codec if another file can include them unchanged.
         """
         stored = self._checked(handles, plain_bytes, self._common_codec if for_reuse else "")
         try:
             bodies, sizes = self._data_codec.bodies(stored, plain_bytes, MAX_BLOCK_SIZE)
         except CorruptionError:
             for handle in handles[: len(stored)]:
-                self.read_block(handle)  # which says where
+                self.read_block(handle)  # raises with the block's offset
             raise
         del stored[len(sizes) :]
         return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
-        """Sound blocks as they are stored, with crc32c; the first that come to `most` bytes."""
+        """Return the leading blocks up to `most` bytes, verified and with CRC-32C trailers."""
         footer, checked = self.footer, []
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
         for near in _read_together(handles, most):
@@ -194,32 +196,32 @@ class SstReader:
                 if is_usual and masked_crc32c(read[start:end]) == _u32_at(read, end)[0]:
                     checked.append(StoredBlock(codec, read, start, end + 4))
                     continue
-                # Another kind of checksum, or whatever is wrong.
+                # Slow path: another checksum type, or corruption.
                 with located(self.name, handle.offset):
                     content = self._stored(handle, min(read_to, footer.offset))
-                whole = memoryview(b"".join((content, stored_crc32c(content))))
-                checked.append(StoredBlock(codec, whole, 0, len(whole)))
+                with_crc = memoryview(b"".join((content, stored_crc32c(content))))
+                checked.append(StoredBlock(codec, with_crc, 0, len(with_crc)))
         return checked
 
     def forget(self) -> None:
-        """Give up what was read ahead; what is read next is fetched anew."""
+        """Drop the readahead buffer, so that the next read goes to the file."""
         self._bytes.forget()
 
     def forget_tail(self) -> None:
-        """Give up the file's last 64 KiB, which were read when it was opened."""
+        """Drop the file's last 64 KiB, which were cached when it was opened."""
         self._bytes.forget_tail()
 
     def check_block(self, handle: BlockHandle) -> None:
-        """Verify a block's checksum only, whatever kind of block it is."""
+        """Verify the checksum of a block of any type, without decoding it."""
         with located(self.name, handle.offset):
             self._stored(handle)
 
     def read_entries(
         self, handle: BlockHandle, trailers: list[int] | None = None, *, ahead: bool = True
     ) -> tuple[list[bytes], list[bytes]]:
-        """Return (user keys, values) of one data block; `trailers` as for `block_entries`.
+        """Return the user keys and values of one data block; see `block_entries` for `trailers`.
 
-        With `ahead` blocks behind it are fetched, too.
+        With `ahead`, the following blocks are prefetched.
         """
         with located(self.name, handle.offset):
             return data_entries(self._plain_data(handle, ahead=ahead), trailers)
@@ -227,11 +229,11 @@ class SstReader:
     def block_entries(
         self, trailers: list[int] | None = None
     ) -> Iterator[tuple[int, list[bytes], list[bytes]]]:
-        """Yield (offset, user keys, values) of each data block.
+        """Yield (offset, user keys, values) for each data block.
 
-        A record that is no plain value (a deletion, a merge operand, ...) is a CorruptionError,
-        as is a range deletion anywhere in the file: a backup's files have none. With `trailers`,
-        all records are taken, and the list holds `sequence number << 8 | kind` of each record of
+        Raise CorruptionError for any record that is not a value (such as a deletion or merge
+        operand) and for range deletions, because backup files have none. If `trailers` is given,
+        accept all records and fill the list with `sequence number << 8 | kind` for each record of
         the block just yielded.
         """
         if trailers is None:
@@ -245,10 +247,10 @@ class SstReader:
     def entries(
         self, start: bytes | None = None, *, ahead: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield (user key, value) in key order, from the first key not below `start` on.
+        """Yield (user key, value) in key order, starting at the first key at or after `start`.
 
-        Blocks before `start` are not read; `ahead` is for who wants more than one. Records that are
-        no plain values are CorruptionErrors.
+        Blocks before `start` are not read. `ahead` prefetches blocks, which helps longer scans.
+        Raise CorruptionError for a record that is not a value.
         """
         self.check_values_only()
         for entry in self._data_index(start):
@@ -265,11 +267,14 @@ class SstReader:
         deletions = self.meta_blocks.get(RANGE_DELETIONS)
         if deletions is not None:
             with located(self.name, deletions.offset):
-                raise CorruptionError("the file holds range deletions; a backup's files have none")
+                raise CorruptionError(
+                    "the file holds range deletions, which a backup's SST files must not have"
+                )
         if not self.properties.is_bytewise:
             with located(self.name, self._required(PROPERTIES).offset):
                 raise CorruptionError(
-                    f"the keys are in the order of {self.properties.comparator}, not of their bytes"
+                    f"the keys are sorted with the comparator {self.properties.comparator}, but "
+                    "bkctl supports only bytewise order"
                 )
 
     def _data_index(self, start: bytes | None = None) -> Iterator[IndexEntry]:
@@ -282,7 +287,7 @@ class SstReader:
             for entry in self.partition_entries(partition.handle, shape):
                 if entry.handle.offset < lowest:
                     with located(self.name, partition.handle.offset):
-                        raise CorruptionError("the index leads to the same blocks twice")
+                        raise CorruptionError("the SST index points to the same blocks twice")
                 lowest = entry.handle.end
                 if start is None or entry.separator >= start:
                     yield entry
@@ -300,17 +305,19 @@ class SstReader:
         handle = self.meta_blocks.get(name)
         if handle is None:
             with located(self.name, self.footer.metaindex.offset):
-                raise CorruptionError(f"the metaindex does not name {name}")
+                raise CorruptionError(
+                    f"the SST file's metaindex does not name {name}, a required block"
+                )
         return handle
 
     @cached_property
     def _data_codec(self) -> Decompressor:
-        """Undoes the compression of data blocks, which alone may need the file's dictionary."""
+        """The decompressor for data blocks, the only blocks that may use the file's dictionary."""
         try:
             handle = self.meta_blocks.get(DICTIONARY)
         except CorruptionError:
-            # A file whose metaindex is damaged can still show most of its records: only those
-            # compressed with a dictionary are lost, and say so.
+            # Most records are still readable if the metaindex is corrupt; only blocks compressed
+            # with a dictionary fail, with their own error.
             handle = None
         if handle is None:
             return self._meta_codec
@@ -319,7 +326,7 @@ class SstReader:
 
     @cached_property
     def _common_codec(self) -> str:
-        """What data blocks are compressed with; empty where only this file can have them so."""
+        """The data blocks' codec name, or "" if other files cannot reuse the compressed blocks."""
         if self.footer.format_version < _SIZED_FORMAT or DICTIONARY in self.meta_blocks:
             return ""
         return self.properties.compression_name
@@ -329,11 +336,11 @@ class SstReader:
         return self._data_codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
 
     def _plain_meta(self, handle: BlockHandle, *, changed: bool = False) -> bytes:
-        """Return a block that is not data; `changed`: a store may have set its sequence number."""
+        """Return a decompressed metadata block; `changed` allows for a rewritten global seqno."""
         if handle.size > MAX_META_BLOCK_SIZE:
             raise CorruptionError(
-                f"a block of {handle.size} bytes that is not data is over the limit of "
-                f"{MAX_META_BLOCK_SIZE}"
+                f"a metadata block of {handle.size} bytes is over the limit of "
+                f"{MAX_META_BLOCK_SIZE} bytes"
             )
         content = self._stored(handle, changed=changed)
         return self._meta_codec.decompress(content[-1], content[:-1], MAX_META_BLOCK_SIZE)
@@ -341,12 +348,14 @@ class SstReader:
     def _stored(
         self, handle: BlockHandle, ahead_to: int = 0, *, changed: bool = False
     ) -> memoryview:
-        """Return a block as stored, its compression type behind it, its checksum verified."""
+        """Return a block's stored payload and compression type byte, after
+        verifying its checksum.
+        """
         footer = self.footer
         footer.check_handle(handle)
         if handle.size > MAX_BLOCK_SIZE:
             raise CorruptionError(
-                f"a block of {handle.size} bytes is over the limit of {MAX_BLOCK_SIZE}"
+                f"a block of {handle.size} bytes is over the limit of {MAX_BLOCK_SIZE} bytes"
             )
         raw = self._bytes.read(handle.offset, handle.size + BLOCK_TRAILER_SIZE, ahead_to)
         content = memoryview(raw)[:-4]
@@ -357,7 +366,8 @@ class SstReader:
             computed = self._checksum(plain + content[-1:], handle.offset)
         if computed != stored:
             raise CorruptionError(
-                f"the block's checksum is {stored:08x}, its content gives {computed:08x}"
+                f"the block's checksum is {stored:08x}, but the checksum of its content is "
+                f"{computed:08x}"
             )
         return content
 
@@ -368,7 +378,9 @@ class SstReader:
 
 
 def _read_together(handles: Iterable[BlockHandle], most: int) -> Iterator[list[BlockHandle]]:
-    """The first blocks that come to `most` bytes, by groups that are worth one read."""
+    """Yield the leading blocks, up to `most` bytes, in groups that are close
+    enough for one read.
+    """
     group: list[BlockHandle] = []
     end = limit = 0
     for handle in handles:
@@ -378,7 +390,7 @@ def _read_together(handles: Iterable[BlockHandle], most: int) -> Iterator[list[B
                 yield group
             group, end, limit = [], offset, offset + CachedReader.AHEAD
         group.append(handle)
-        # What lies between them is read and kept, too.
+        # The gaps between blocks are read and kept too, so they count against the budget.
         end, most = offset + size, most - (offset + size - end)
         if most <= 0:
             break

@@ -1,4 +1,4 @@
-"""All records of an SST file as columns, many blocks at a time."""
+"""Read all records of an SST file in batches of many blocks."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ KeysAndValues = tuple[ByteStrings, ByteStrings]
 
 
 def record_columns(sst: SstReader) -> Iterator[KeysAndValues]:
-    """Yield keys and values, at least one at a time, in order; all records must be plain values.
+    """Yield non-empty batches of keys and values in key order; all records must be values.
 
-    Raises CorruptionError where the file is damaged.
+    Raise CorruptionError if the file is corrupt.
     """
     blocks = sst.blocks()
     while handles := list(islice(blocks, _BLOCKS_AT_A_TIME)):
@@ -28,7 +28,7 @@ def record_columns(sst: SstReader) -> Iterator[KeysAndValues]:
             try:
                 columns = decode_blocks(plain)
             except CorruptionError:
-                # Perhaps only unusual, as keys of many KiB are: one by one they can be read.
+                # The blocks may only be unusual (such as keys of many KiB): read them one by one.
                 for handle in handles[: len(plain)]:
                     keys, values = sst.read_entries(handle)
                     yield ByteStrings.of(keys), ByteStrings.of(values)

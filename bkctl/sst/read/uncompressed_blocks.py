@@ -1,9 +1,10 @@
-"""Plain blocks in one buffer, in which their records are found all at once.
+"""Hold uncompressed blocks in one buffer, so that their records can be decoded together.
 
     | zeros | block | block | ... | block | spare | zeros |
 
-Blocks are decompressed to their places in it. With the zeros, a key's width can be read at once
-anywhere in a block. Several groups of blocks may share a buffer: their values are merged in place.
+Blocks are decompressed directly into the buffer. The zero padding allows reading a full key width
+at any offset in a block. Several groups of blocks may share a buffer, so that their values can be
+merged without copying.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PADDING = 4096
 
 
 class PlainBlocks(Struct, frozen=True):
-    """The buffer, the size of each block in it, and where the first one begins."""
+    """Uncompressed blocks in a buffer: the buffer, each block's size, and the first offset."""
 
     data: U8
     sizes: list[int]
@@ -28,12 +29,12 @@ class PlainBlocks(Struct, frozen=True):
 
     @classmethod
     def empty(cls, sizes: list[int]) -> PlainBlocks:
-        """Room for blocks of these sizes, which are yet to be written."""
+        """Allocate an uninitialized buffer for blocks of these sizes."""
         return cls.sharing([sizes])[0]
 
     @classmethod
     def sharing(cls, groups: Sequence[list[int]], spare: int = 0) -> list[PlainBlocks]:
-        """Room for several groups in one buffer, and `spare` bytes behind the last one."""
+        """Allocate one buffer for several groups of blocks, with `spare` bytes after the last."""
         starts = list(accumulate(map(sum, groups), initial=PADDING))
         data = np.empty(starts[-1] + spare + PADDING, np.uint8)
         data[:PADDING] = data[-PADDING:] = 0
@@ -41,20 +42,20 @@ class PlainBlocks(Struct, frozen=True):
 
     @classmethod
     def of(cls, blocks: Sequence[bytes]) -> PlainBlocks:
-        """Blocks that were objects of their own."""
+        """Copy separate blocks into one padded buffer."""
         zeros = bytes(PADDING)
         data = np.frombuffer(b"".join((zeros, *blocks, zeros)), np.uint8)
         return cls(data, list(map(len, blocks)))
 
     @property
     def stop(self) -> int:
-        """Where the last block ends."""
+        """The buffer offset at which the last block ends."""
         return self.start + sum(self.sizes)
 
     def __len__(self) -> int:
         return len(self.sizes)
 
     def __iter__(self) -> Iterator[memoryview]:
-        """Each block, where it is in the buffer."""
+        """Iterate over the blocks as views into the buffer."""
         bounds = list(accumulate(self.sizes, initial=self.start))
         return map(self.data.data.__getitem__, map(slice, bounds, bounds[1:]))

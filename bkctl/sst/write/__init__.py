@@ -1,1 +1,1 @@
-"""Write SST files, or rewrite a part of one."""
+"""Write SST files, or rewrite a key range of one."""

@@ -1,8 +1,8 @@
-"""Gives a finished SST file further properties: its data stays as it is, only its end is another.
+"""Add table properties to a finished SST file by replacing only its footer.
 
-data blocks, index, ...    as they are
-properties, metaindex      those that were there stay, too, but nothing leads to them any more
-properties, metaindex, footer    anew
+data blocks, index, ...         unchanged
+properties, metaindex           the old blocks remain, but are no longer referenced
+properties, metaindex, footer   newly written
 """
 
 from __future__ import annotations
@@ -22,23 +22,28 @@ _EXTENSIBLE = range(1, 6)
 
 
 class FileTail(Struct, frozen=True):
-    """What a file has from `offset` on, in place of what is there."""
+    """The bytes that replace the end of a file from `offset` on."""
 
     offset: int
     content: bytes
 
 
 def is_extensible(sst: SstReader) -> bool:
-    """Whether a file's format allows for it; a rewritten one's does (`filter`)."""
+    """Return whether the SST format (1 to 5) allows adding properties; bkctl's own files do."""
     return sst.footer.format_version in _EXTENSIBLE
 
 
 def ending_with(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
-    """The end that gives a file more properties; CorruptionError where the file is damaged."""
+    """Return a new file ending that adds the properties `noted`; raise
+    CorruptionError if corrupt.
+    """
     footer = sst.footer
     index = footer.index
     if index is None or not is_extensible(sst):
-        raise CorruptionError(f"{sst.name}: format {footer.format_version} cannot be extended")
+        raise CorruptionError(
+            f"{sst.name}: cannot add table properties: SST format {footer.format_version} "
+            "cannot be extended"
+        )
     content = b""
 
     def add(entries: Mapping[str, bytes]) -> BlockHandle:

@@ -1,7 +1,7 @@
-"""Makes data blocks of records given as columns: what `columns` undoes, without a loop a record.
+"""Encode a record batch into data blocks, without a Python loop per record.
 
-Where every entry goes is worked out first; then headers, key tails and values are put there, all
-those of one length in one indexing operation. `blocks` shows the format.
+The position of every entry is computed first. Headers, key suffixes and values are then copied
+there, with one indexing operation per length. See `bkctl.sst.format.blocks` for the format.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import TRAILER_SIZE
 
 RESTART_INTERVAL = 16
-# Sequence number 0, kind 1 (a value): what a file made to be ingested has behind each key.
+# Sequence number 0, type 1 (a value): the trailer of every key in a file written for ingestion.
 PLAIN_TRAILER = b"\x01" + bytes(TRAILER_SIZE - 1)
 _U32_SIZE = 4
 _HEADER_SIZE = 4
 
 
 class EncodedBlocks(Struct):
-    """Plain blocks in one buffer: block `i` is `data[bounds[i] : bounds[i + 1]]`.
+    """Uncompressed blocks in one buffer: block `i` is `data[bounds[i] : bounds[i + 1]]`.
 
-    `last_rows[i]` is the number of the last record in it.
+    `last_rows[i]` is the index of the last record in block `i`.
     """
 
     data: U8
@@ -42,11 +42,11 @@ def encode_blocks(
     breaks: I64 | None = None,
     spare: int = 0,
 ) -> EncodedBlocks:
-    """Lay records, at least one, out in blocks of about `block_size` bytes.
+    """Encode one or more records into blocks of about `block_size` bytes.
 
-    Their values come in pieces, one behind the other, which are copied to their places at once.
-    Records at `breaks`, which ascend, begin a block in any case. Before the first block there are
-    `spare` bytes for each. Raises CorruptionError where keys do not ascend.
+    `values` are consecutive batches, which are copied directly into place. A new block always
+    starts at each of the ascending indexes `breaks`. `spare` bytes per block are reserved before
+    the first block. Raise CorruptionError if the keys do not ascend.
     """
     count = len(keys)
     value_lengths = np.concatenate([piece.lengths for piece in values])
@@ -62,7 +62,7 @@ def encode_blocks(
     tails = keys.lengths - shared
     numbers = (shared, tails + TRAILER_SIZE, value_lengths)
     sizes = sum(map(_varint_sizes, numbers)) + tails + TRAILER_SIZE + value_lengths
-    # Behind its entries a block has its restart points and their count.
+    # A block's entries are followed by its restart points and their count.
     footers = _U32_SIZE * (1 + (counts + RESTART_INTERVAL - 1) // RESTART_INTERVAL)
     block_sizes = np.add.reduceat(sizes, firsts) + footers
     bounds = np.cumsum(np.concatenate(([spare * len(firsts)], block_sizes)))
@@ -83,9 +83,9 @@ def encode_blocks(
 
 
 def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:
-    """An index block: the last key of each block, one at least, and where the block lies.
+    """Encode an index block from the last key, offset and size of one or more data blocks.
 
-    All entries are restart points, and tell no lengths of their values.
+    All entries are restart points, and have no value length field.
     """
     parts = [np.zeros(len(keys), np.int64), keys.lengths, offsets, sizes]
     header, place = (sum(map(_varint_sizes, pair)) for pair in (parts[:2], parts[2:]))
@@ -102,13 +102,13 @@ def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:
 
 
 def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> None:
-    """Write what keys do not share, before trailers and values are written behind it.
+    """Write the unshared key suffixes; call this before writing trailers and values.
 
-    Where those have room for it, as many bytes are taken of all as of the longest: in one step.
+    If the space after each suffix allows it, all are copied at the longest width in one step.
     """
     width = int(tails.lengths.max())
     if width and width <= int((tails.lengths + value_lengths).min()) + TRAILER_SIZE:
-        # Behind the last ones in their buffer there is not so much.
+        # Suffixes near the end of their buffer cannot be read at full width.
         last = len(tails.data) - width
         every(data, width)[at] = every(tails.data, width)[np.minimum(tails.starts, last)]
         others = np.flatnonzero(tails.starts > last)
@@ -118,20 +118,23 @@ def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> Non
 
 
 def _shared(keys: ByteStrings) -> I64:
-    """How many bytes each key has in common with the one before it, at their beginnings."""
+    """Return the length of each key's common prefix with the previous key."""
     if keys.common is None:
         keys = keys.slice(0, len(keys))
         keys.common = common_with_previous(keys, keys.padded())
     if not (ascends := keys.ascends()).all():
         key = keys[int(ascends.argmin()) + 1]
-        raise CorruptionError(f"keys are out of order at {key.hex().upper() or 'an empty one'}")
+        raise CorruptionError(
+            "cannot write the SST file: keys are out of order at "
+            f"{key.hex().upper() or 'an empty one'}"
+        )
     shared = np.zeros(len(keys), np.int64)
     np.minimum(keys.common[1:], keys.shorter(), out=shared[1:])
     return shared
 
 
 def _first_rows(ends: I64, block_size: int, breaks: I64 | None) -> I64:
-    """The first record of each block: as many as fit into the size, and at least one."""
+    """Return the index of each block's first record; a block has as many as fit, at least one."""
     firsts, row, base = [], 0, 0
     listed = ends.data
     for stop in (*([] if breaks is None else breaks.tolist()), len(listed)):
@@ -151,9 +154,9 @@ def _varint_sizes(numbers: I64) -> U8:
 
 
 def _put_headers(data: U8, at: I64, shared: I64, unshared: I64, lengths: I64) -> I64:
-    """Write the three numbers before each entry; returns the positions behind them."""
+    """Write each entry's header of three lengths, and return the positions after the headers."""
     if max(int(shared.max()), int(unshared.max())) < 1 << 7 and int(lengths.max()) < 1 << 14:
-        # At most four bytes: a fourth that is none of the header's is written over afterwards.
+        # Always write four bytes; the extra byte of a three-byte header is overwritten later.
         is_longer = (lengths >= 1 << 7).view(np.uint8)
         headers = np.empty((len(at), _U32_SIZE), np.uint8)
         headers[:, 0], headers[:, 1] = shared, unshared
@@ -166,8 +169,8 @@ def _put_headers(data: U8, at: I64, shared: I64, unshared: I64, lengths: I64) ->
 
 
 def _put_varints(data: U8, at: I64, numbers: I64) -> I64:
-    """Write varints; returns the positions behind them."""
-    behind = at + 1
+    """Write `numbers` as varints at the positions `at`, and return their end positions."""
+    ends = at + 1
     more = np.flatnonzero(numbers >= 0x80)
     data[at] = numbers & 0x7F
     rest, at = numbers[more], at[more]
@@ -175,16 +178,16 @@ def _put_varints(data: U8, at: I64, numbers: I64) -> I64:
         data[at] |= 0x80
         rest, at = rest >> 7, at + 1
         data[at] = rest & 0x7F
-        behind[more] += 1
+        ends[more] += 1
         longer = rest >= 0x80
         more, rest, at = more[longer], rest[longer], at[longer]
-    return behind
+    return ends
 
 
 def _put_restarts(
     data: U8, starts: I64, restarts: I64, firsts: I64, bounds: I64, footers: I64
 ) -> None:
-    """Write each block's restart points and their count behind its entries."""
+    """Write each block's restart points and their count after its entries."""
     block_of = np.searchsorted(firsts, restarts, side="right") - 1
     first_restarts = np.searchsorted(restarts, firsts)
     number = np.arange(len(restarts)) - first_restarts[block_of]

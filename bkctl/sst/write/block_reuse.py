@@ -1,9 +1,9 @@
-"""Tells which records, about to be laid out in blocks, make up blocks that can be taken over.
+"""Find the records to be written that form a complete source block, which can be reused as is.
 
-Records come in pieces, which are cut anywhere; a block may have its records in several of them.
+Records arrive in batches that are split anywhere, so a block's records may span several batches.
 
-    pieces   |......|..............|...|..........|
-    blocks       |xxxxx|xxxxx|   |xxxxx|     |xxxx     whose rest may come with the next piece
+    batches  |......|..............|...|..........|
+    blocks       |xxxxx|xxxxx|   |xxxxx|     |xxxx     the rest may come with the next batch
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from bkctl.codec.strings import ByteStrings
 
 
 class BlockRows(Struct):
-    """Records to be written: keys and values."""
+    """A batch of keys and values to be written."""
 
     keys: ByteStrings
     values: ByteStrings
@@ -27,34 +27,36 @@ class BlockRows(Struct):
         return len(self.keys)
 
     def slice(self, start: int, stop: int) -> BlockRows:
-        """Records `[start, stop)`."""
+        """Return the records at positions `[start, stop)`."""
         return BlockRows(self.keys.slice(start, stop), self.values.slice(start, stop))
 
 
 Whole = tuple[int, int, bytes, StoredBlock]
-"""A block with all its records, `[first, stop)` of those of all pieces, and the last one's key."""
+"""A reusable block: its record range `[first, stop)` across all batches, last key, and bytes."""
 
 
 def whole_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
-    """The blocks made with `codec` that are whole, and where the one begins that may become so.
+    """Return the complete source blocks compressed with `codec`, and where an incomplete one
+    starts.
 
-    Without such a one that is behind the last record.
+    If no block may be completed by a later batch, that position is the total number of records.
     """
     found: list[Whole] = []
-    start, begun = 0, None
+    start, incomplete = 0, None
     for piece in pieces:
-        end, going_on = start + len(piece), None
+        end, continuing = start + len(piece), None
         ended: list[tuple[int, int, StoredBlock]] = []
         stored = piece.values.blocks
         if stored is not None:
             firsts = stored.firsts + start
             places = firsts.tolist(), (firsts + stored.counts).tolist()
             for block, first, stop in zip(stored.blocks, *places, strict=True):
-                # Where its first records came at the right distance, nothing came in between.
-                if block.codec != codec or (first < start and (block, first) != begun):
+                # If its first records are at the expected distance, no other record came in
+                # between.
+                if block.codec != codec or (first < start and (block, first) != incomplete):
                     continue
                 if stop > end:
-                    going_on = block, first
+                    continuing = block, first
                 else:
                     ended.append((first, stop, block))
         if ended:
@@ -62,12 +64,12 @@ def whole_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], 
             last_keys = piece.keys.take(last_rows).tolist()
             for (first, stop, block), key in zip(ended, last_keys, strict=True):
                 found.append((first, stop, key, block))
-        start, begun = end, going_on
-    return found, start if begun is None else begun[1]
+        start, incomplete = end, continuing
+    return found, start if incomplete is None else incomplete[1]
 
 
 def from_row(pieces: Sequence[BlockRows], row: int) -> list[BlockRows]:
-    """The records from `row` of all pieces on."""
+    """Return the records from index `row` on, counted across all batches."""
     kept: list[BlockRows] = []
     start = sum(map(len, pieces))
     for piece in reversed(pieces):

@@ -1,6 +1,6 @@
-"""Rewrites the part of an SST file that lies in a window of keys.
+"""Copy the records in a key range from an SST file to a new SST file.
 
-For a restore of some keys: the files at the window's edges hold more than is asked for.
+A partial restore needs this for the files at the edges of the range, which hold other keys too.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ def write_window(
     upper: bytes,
     advance: Callable[[], None] = lambda: None,
 ) -> FinishedSst | None:
-    """Write the records with keys in `[lower, upper)`, as stored, to a new file at `path`.
+    """Write the records with stored keys in `[lower, upper)` to a new SST file at `path`.
 
-    Blocks before the window are not read, memory is bounded, and the codec is the file's own where
-    bkctl writes it, else zstd. None, and no file, if the window holds no record. `advance` is
-    called now and then, and may raise to stop. Raises CorruptionError, naming the file `name`,
-    where it is damaged, and StorageError where `path` cannot be written.
+    Return None, and create no file, if the range has no records. Blocks before the range are not
+    read, and memory is bounded. The source file's codec is kept if bkctl can write it, otherwise
+    zstd is used. `advance` is called periodically and may raise to stop. Raise CorruptionError,
+    naming `name`, if the source is corrupt, and StorageError if `path` cannot be written.
     """
     sst = SstReader(reader, name)
     codec = _CODECS.get(sst.properties.compression_name, "zstd")

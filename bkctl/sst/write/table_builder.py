@@ -1,11 +1,11 @@
-"""Builds an SST file from columns of records: blocks, index, properties, footer.
+"""Build an SST file from record batches: data blocks, index, properties and footer.
 
-The file is one as RocksDB's SstFileWriter makes it for format version 5 with crc32c, so that
-RocksDB 6.29 and up can ingest it: all sequence numbers are 0, and two properties say that a store
-may give the file one of its own. `format`, `blocks`, `index` and `properties` show the format.
+The output matches RocksDB's SstFileWriter for format version 5 with CRC-32C, so RocksDB 6.29 and
+later can ingest it: all sequence numbers are 0, and two properties allow a global sequence number
+to be assigned. `bkctl.sst.format` documents the file format.
 
-A block that records were read out of is taken over as it was stored, if all its records come, with
-nothing between them, and it is compressed as it would be here (`reuse`).
+A source block is reused without recompression if all its records are written consecutively and it
+already has the output codec (`block_reuse`).
 """
 
 from __future__ import annotations
@@ -36,28 +36,28 @@ FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
 _CHECKSUM = ChecksumType.CRC32C
 _EXTERNAL_FILE_VERSION = 2
-# Records are laid out in blocks once there are so many bytes of them: 32 blocks and up.
+# Pending records are encoded once they reach this size, which is at least 32 blocks.
 _FLUSH_BYTES = 1 << 20
-# So many are told one by one in less time than all at once.
+# Up to this many index entries, sequential encoding is faster than vectorized encoding.
 _FEW_BLOCKS = 64
-# More stretches of a file than that are put together before they are written.
+# More output chunks than this are joined before they are written.
 _FEW_PIECES = 16
 _put_u32 = struct.Struct("<I").pack_into
 _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", ZSTD: "ZSTD"}
 _UNKNOWN_FAMILY = (1 << 31) - 1
 
 _Placed = tuple[int, bytes, StoredBlock]
-"""A block: the number of its last record among those at hand, that record's key, and its bytes."""
+"""A block: the index of its last record among the pending ones, that key, and the block's bytes."""
 Piece = bytes | memoryview
 
 
 class TableBuilder:
-    """Takes records in key order and gives the file's bytes, piece by piece."""
+    """Accepts records in key order and returns the bytes of an SST file in chunks."""
 
     def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
-        """`codec` and `level` are those of `compressor`.
+        """Set up a builder; `codec` and `level` are passed to `compressor`.
 
-        Blocks that were made with `reused_codec`, by RocksDB's name, are taken over.
+        Source blocks compressed with `reused_codec` (RocksDB's name) are copied unchanged.
         """
         self._written: list[Piece] = []
         self._type, self._compress = compressor(codec, level)
@@ -72,20 +72,22 @@ class TableBuilder:
 
     @property
     def plain_bytes(self) -> int:
-        """The size of all keys and values so far."""
+        """The uncompressed size of all keys and values added so far."""
         return self._key_bytes + self._value_bytes
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> list[Piece]:
-        """Append records; returns what is to be written now.
+        """Append records and return the chunks of the file that are ready to be written.
 
-        Raises CorruptionError, here or later, when keys do not ascend; in a block that is taken
-        over, who read it has looked at that.
+        Raise CorruptionError, now or in a later call, if the keys do not ascend. The order within a
+        reused block is not checked again, as the reader has checked it.
         """
         if not len(keys):
             return []
         first, last = keys[0], keys[len(keys) - 1]
         if self.last_key is not None and first <= self.last_key:
-            raise CorruptionError(f"keys are out of order at {first.hex().upper()}")
+            raise CorruptionError(
+                f"cannot write the SST file: keys are out of order at {first.hex().upper()}"
+            )
         self.last_key = last
         key_bytes, value_bytes = int(keys.lengths.sum()), int(values.lengths.sum())
         self._entries += len(keys)
@@ -96,15 +98,15 @@ class TableBuilder:
         if self._pending_bytes >= _FLUSH_BYTES:
             self._flush()
         if self._pending:
-            # The few that wait would keep all in memory that was read with them.
+            # Copy the few pending records, so that they do not keep their large read buffer alive.
             rows = self._pending[-1]
-            rows.keys, rows.values = _by_themselves(rows.keys), _by_themselves(rows.values)
+            rows.keys, rows.values = _detached(rows.keys), _detached(rows.values)
         return self._taken()
 
     def finish(self, noted: Mapping[str, bytes]) -> list[Piece]:
-        """Return the rest of the file: what is left, and all that stands behind the data.
+        """Return the rest of the file: the remaining data blocks, the metadata and the footer.
 
-        `noted` are properties to have beside RocksDB's own.
+        `noted` are table properties to add to RocksDB's own.
         """
         self._flush(is_last=True)
         data_size = self._offset
@@ -122,14 +124,15 @@ class TableBuilder:
         return written
 
     def _flush(self, *, is_last: bool = False) -> None:
-        """Write what is pending, all of it if it `is_last`.
+        """Encode the pending records into blocks.
 
-        Otherwise records stay that are the first ones of a block whose others may come.
+        Unless `is_last`, keep the records at the start of a reusable block that is still
+        incomplete.
         """
         pieces = self._pending
         if not pieces:
             return
-        whole, stop = whole_blocks(pieces, self._reused_codec)
+        reusable, stop = whole_blocks(pieces, self._reused_codec)
         self._pending, self._pending_bytes = [], 0
         if is_last:
             stop = sum(map(len, pieces))
@@ -137,21 +140,23 @@ class TableBuilder:
             self._pending = from_row(pieces, stop)
         is_loose = np.ones(stop, np.bool_)
         blocks: list[_Placed] = []
-        for first, behind, last_key, block in whole:
-            is_loose[first:behind] = False
-            blocks.append((behind - 1, last_key, block))
+        for first, end, last_key, block in reusable:
+            is_loose[first:end] = False
+            blocks.append((end - 1, last_key, block))
         loose = np.flatnonzero(is_loose)
         if len(loose):
-            blocks += self._made(pieces, loose)
+            blocks += self._encode_new_blocks(pieces, loose)
             blocks.sort(key=itemgetter(0))
         self._last_keys += [key for _, key, _ in blocks]
         self._sizes += [block.stop - block.start - BLOCK_TRAILER_SIZE for _, _, block in blocks]
-        written = _stretches(block for _, _, block in blocks)
+        written = _contiguous_chunks(block for _, _, block in blocks)
         self._offset += sum(map(len, written))
         self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
 
-    def _made(self, pieces: Sequence[BlockRows], index: I64) -> Iterator[_Placed]:
-        """Blocks of the records at ascending positions, each of records that follow each other."""
+    def _encode_new_blocks(self, pieces: Sequence[BlockRows], index: I64) -> Iterator[_Placed]:
+        """Encode the records at the ascending positions `index`, starting a new
+        block at each gap.
+        """
         breaks = None
         if len(index) < sum(map(len, pieces)):
             pieces, breaks = _taken(pieces, index), np.flatnonzero(np.diff(index) > 1) + 1
@@ -164,7 +169,7 @@ class TableBuilder:
         return zip(last_rows, last_keys, stored, strict=True)
 
     def _index(self) -> bytes:
-        """The index block of all data blocks, which stand one behind the other."""
+        """Encode the index block for all data blocks, which are contiguous in the file."""
         sizes = np.array(self._sizes, np.int64)
         ends = np.cumsum(sizes + BLOCK_TRAILER_SIZE)
         starts = ends - sizes - BLOCK_TRAILER_SIZE
@@ -187,13 +192,14 @@ class TableBuilder:
     def _stored(
         self, buffer: memoryview, bounds: Sequence[int], compression: int
     ) -> list[StoredBlock]:
-        """The blocks between `bounds` as the file has them: compressed if that saves an eighth.
+        """Return the blocks between `bounds` in stored form, compressed if that saves an eighth.
 
-        They are written over the plain ones, before which there is room for a trailer of each.
+        They overwrite the uncompressed blocks in `buffer`, which must start with room for one
+        trailer per block.
         """
         stop, stored = 0, []
-        for first, behind in pairwise(bounds):
-            start, size, plain = stop, behind - first, buffer[first:behind]
+        for first, block_end in pairwise(bounds):
+            start, size, plain = stop, block_end - first, buffer[first:block_end]
             payload = plain if compression == NONE else self._compress(plain)
             kind = compression if len(payload) < size - size // 8 else NONE
             head = b"" if kind in (NONE, SNAPPY) else _uvarint(size)
@@ -227,7 +233,7 @@ class TableBuilder:
         return sorted(values.items())
 
 
-# There are few different numbers: sizes of blocks, lengths of names.
+# Cached because few distinct numbers occur: block sizes and name lengths.
 _uvarint = lru_cache(4096)(encode_uvarint)
 
 _FIXED_PROPERTIES = {
@@ -252,12 +258,12 @@ _FIXED_PROPERTIES = {
 }
 
 
-def _by_themselves(strings: ByteStrings) -> ByteStrings:
+def _detached(strings: ByteStrings) -> ByteStrings:
     return strings.compact() if len(strings.data) > _FLUSH_BYTES else strings
 
 
-def _stretches(blocks: Iterable[StoredBlock]) -> list[Piece]:
-    """The bytes of blocks; in one piece those that lie one behind the other."""
+def _contiguous_chunks(blocks: Iterable[StoredBlock]) -> list[Piece]:
+    """Return the bytes of `blocks`, joining those that are adjacent in the same buffer."""
     pieces: list[Piece] = []
     buffer, start, stop = None, 0, 0
     for block in blocks:
@@ -270,7 +276,7 @@ def _stretches(blocks: Iterable[StoredBlock]) -> list[Piece]:
 
 
 def _taken(pieces: Iterable[BlockRows], index: I64) -> list[BlockRows]:
-    """The records at the given ascending positions among those of all pieces, by pieces."""
+    """Select the records at the ascending positions `index`, counted across all batches."""
     taken, start = [], 0
     for piece in pieces:
         first, stop = np.searchsorted(index, (start, start + len(piece)))
@@ -282,7 +288,7 @@ def _taken(pieces: Iterable[BlockRows], index: I64) -> list[BlockRows]:
 
 
 def meta_block(entries: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """A block whose entries are all restart points."""
+    """Encode (name, value) pairs as a metadata block in which every entry is a restart point."""
     return _block(
         b"".join((b"\0", _uvarint(len(key)), _uvarint(len(value)), key, value))
         for key, value in entries
@@ -290,7 +296,7 @@ def meta_block(entries: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def _block(entries: Iterable[bytes]) -> bytes:
-    """A block of entries that are all restart points."""
+    """Join encoded entries into a block in which every entry is a restart point."""
     pieces = list(entries)
     restarts = [0, *accumulate(map(len, pieces[:-1]))]
     return b"".join(pieces) + struct.pack(f"<{len(restarts) + 1}I", *restarts, len(restarts))

@@ -1,7 +1,7 @@
-"""Writes one SST file, encrypted and hashed on the way; `table` says what a file looks like.
+"""Write one SST file, encrypting and hashing it on the fly; `table_builder` builds its bytes.
 
-Where a core is free for it, that goes on in a thread of its own while the next records are laid
-out: hashing may take as long as all else where a processor has no instructions for it.
+If a core is free, output runs in a background thread while the next records are encoded: on a CPU
+without SHA instructions, hashing can take as long as all other work.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
 _ROCKSDB_NAMES = {"zstd": "ZSTD", "lz4": "LZ4", "snappy": "Snappy", "none": "NoCompression"}
 CODECS = tuple(_ROCKSDB_NAMES)
 _MAX_LEVEL = {"zstd": 22, "lz4": 12}
-# Less is written before another thread would have begun.
-_LEAST_ASIDE = 64 << 10
+# Writing less than this is faster than handing it to the background thread.
+_MIN_BACKGROUND_BYTES = 64 << 10
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-# One for all files of the process: it starts when it is first needed.
-_aside = Threads(1, thread_name_prefix="output")
+# One output thread, started on first use, serves all files of the process.
+_output_thread = Threads(1, thread_name_prefix="output")
 
 
 class Compression(Struct, frozen=True):
-    """A codec and its level; `level` None is the fastest.
+    """A compression codec and level; a `level` of None selects the fastest.
 
-    Blocks that are compressed with the codec already stay as they are, unless there is a level, or
-    `recompress`.
+    Source blocks that already use the codec are copied unchanged, unless `level` or `recompress` is
+    set.
     """
 
     codec: str = "zstd"
@@ -53,23 +53,29 @@ class Compression(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.codec not in CODECS:
-            raise UsageError(f"compression {self.codec!r}: choose one of {', '.join(CODECS)}")
+            raise UsageError(
+                f"unknown compression {self.codec!r}: choose one of {', '.join(CODECS)}"
+            )
         limit = _MAX_LEVEL.get(self.codec)
         if self.level is None:
             return
         if limit is None:
-            raise UsageError(f"compression {self.codec} has no levels; leave the level out")
+            raise UsageError(f"compression {self.codec} has no levels; omit the compression level")
         if not 1 <= self.level <= limit:
-            raise UsageError(f"compression level {self.level}: {self.codec} takes 1 to {limit}")
+            raise UsageError(
+                f"invalid compression level {self.level}: {self.codec} takes 1 to {limit}"
+            )
 
     @property
     def reused_codec(self) -> str:
-        """What blocks are compressed with that stay as they are, by RocksDB's name, if any do."""
+        """RocksDB's name of the codec whose blocks are copied unchanged, or ""
+        to recompress all.
+        """
         return "" if self.recompress or self.level is not None else _ROCKSDB_NAMES[self.codec]
 
 
 class FinishedSst(Struct, frozen=True):
-    """A written file: its size in bytes, the SHA-256 of what is stored, its IV if encrypted."""
+    """A written SST file: its size in bytes, the SHA-256 of its stored bytes, and any IV."""
 
     path: Path
     size: int
@@ -89,9 +95,9 @@ class SstWriter:
         *,
         has_free_core: bool = True,
     ) -> None:
-        """Create the file; `grown` is told of bytes written, and may hold the writer up.
+        """Create the file; `grown` is called with each number of bytes written, and may throttle.
 
-        With a `cipher` no plain byte is written. Raises StorageError where the file cannot be made.
+        With a `cipher`, no plaintext is written. Raise StorageError if the file cannot be created.
         """
         self.path = path
         self._grown, self._has_free_core = grown, has_free_core
@@ -110,23 +116,23 @@ class SstWriter:
 
     @property
     def last_key(self) -> bytes:
-        """The key of the last record; empty where there is none."""
+        """The key of the last record written, or b"" if there is none."""
         return self._table.last_key or b""
 
     @property
     def plain_bytes(self) -> int:
-        """What the records add up to so far, as keys and values are stored."""
+        """The uncompressed size of all keys and values written so far."""
         return self._table.plain_bytes
 
     def write(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Append records; StorageError on failure, CorruptionError when keys do not ascend.
+        """Append records; raise StorageError on I/O errors, CorruptionError if keys do not ascend.
 
-        Either may come later, with what is written then, or at the end.
+        Because of buffering, either error may be raised by a later call or by `finish`.
         """
         self.write_columns(ByteStrings.of(keys), ByteStrings.of(values))
 
     def write_columns(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append records as `write` does; blocks that `values` know of may be taken over."""
+        """Append a record batch like `write`, reusing the source blocks of `values` if possible."""
         try:
             pieces = self._table.add(keys, values)
         except CorruptionError as e:
@@ -136,9 +142,10 @@ class SstWriter:
     def finish(
         self, noted: Mapping[str, bytes] = MappingProxyType({}), *, sync: bool = True
     ) -> FinishedSst:
-        """Complete the file, with `noted` as properties; raises what `write` does.
+        """Complete and close the file, adding the table properties `noted`; raise like `write`.
 
-        Without `sync` it is not on stable storage yet: for who has that done, or needs it not.
+        Without `sync`, the file is not flushed to stable storage; the caller must do that if
+        needed.
         """
         try:
             pieces = self._table.finish(noted)
@@ -155,8 +162,8 @@ class SstWriter:
         return FinishedSst(self.path, self._size, self._hash.digest(), self._iv)
 
     def abandon(self) -> None:
-        """Give the file up and remove it."""
-        # What came of the last piece does not matter any more.
+        """Stop writing and delete the file."""
+        # The result of the last background write no longer matters.
         with contextlib.suppress(StorageError, MemoryError):
             self._wait()
         self._file.close()
@@ -166,13 +173,13 @@ class SstWriter:
         if not pieces:
             return
         self._wait()
-        if not self._has_free_core or sum(map(len, pieces)) < _LEAST_ASIDE:
+        if not self._has_free_core or sum(map(len, pieces)) < _MIN_BACKGROUND_BYTES:
             self._put(pieces)
         else:
-            self._pending = _aside.submit(self._put, pieces)
+            self._pending = _output_thread.submit(self._put, pieces)
 
     def _wait(self) -> None:
-        """Wait for what is being written; raises what came of it."""
+        """Wait for the background write, and raise its exception if it failed."""
         pending, self._pending = self._pending, None
         if pending is not None:
             heartbeat.result_of(pending)
@@ -193,4 +200,6 @@ class SstWriter:
                 self._grown(len(content))
 
     def _error(self, error: OSError) -> StorageError:
-        return StorageError(f"{self.path}: {reason_of(error)}{advice_on(error)}")
+        return StorageError(
+            f"{self.path}: cannot write the SST file: {reason_of(error)}{advice_on(error)}"
+        )
