@@ -116,8 +116,8 @@ def _check_gone(read: Sequence[_ReadLog], state: ManifestState, options: int) ->
         expected |= _expected_wal_numbers(present, state, options)
     if missing := {number for number in expected - present if number < newest}:
         raise CorruptionError(
-            f"{min(missing):06}.log: this write-ahead log, or the first one after it, is missing or "
-            f"empty although newer ones exist; {_INCOMPLETE}"
+            f"{min(missing):06}.log: this write-ahead log, or the first one after it, is missing "
+            f"or empty although newer ones exist; {_INCOMPLETE}"
         )
 
 

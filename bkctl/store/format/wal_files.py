@@ -65,9 +65,9 @@ def choose_wal_dir(db_dir: Path, configured: Path, min_number: int) -> Path:
     )
     if in_db_dir and in_configured:
         raise SourceError(
-            f"{db_dir}: found live write-ahead logs both in this directory ({in_db_dir[0]}) and in "
-            f"{configured} ({in_configured[0]}), which the OPTIONS file names; specify the correct directory "
-            "with --wal-dir"
+            f"{db_dir}: found live write-ahead logs both in this directory ({in_db_dir[0]}) and "
+            f"in {configured} ({in_configured[0]}), which the OPTIONS file names; specify the "
+            "correct directory with --wal-dir"
         )
     return (
         configured

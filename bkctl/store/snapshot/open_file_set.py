@@ -178,9 +178,9 @@ class BlobPins:
                         torn_tail_ok=self._point_in_time,
                     )
             allow_descriptors(len(named), self.folder, "blob files")
-            content = "titandb's MANIFEST lists this file"
+            listed = "titandb's MANIFEST lists this file"
             self.held.hold(
-                {file.name: (file.size, f"{content} ({file.size} bytes)") for file in named}
+                {file.name: (file.size, f"{listed} ({file.size} bytes)") for file in named}
             )
         except CorruptionError:
             if self.moved_on():

@@ -63,7 +63,9 @@ def test_keys_too_long_for_columns_are_looked_at_one_by_one() -> None:
     keys = [bytes([97 + number]) * 6000 for number in range(3)]
     check_sound(BytesReader(TableBuilder().build([[(internal(key), b"v") for key in keys]])), "f")
     out_of_order = [[(internal(key), b"v") for key in (keys[1], keys[0], keys[2])]]
-    assert what_is_wrong(TableBuilder().build(out_of_order)) == "keys do not ascend"
+    assert (
+        what_is_wrong(TableBuilder().build(out_of_order)) == "the data block's keys do not ascend"
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,14 +85,20 @@ def test_records_that_no_backup_holds(blocks: list[Records], what: str) -> None:
 @pytest.mark.parametrize(
     ("changed", "what"),
     [
-        ({"rocksdb.raw.key.size": encode_uvarint(0)}, "records without keys"),
+        ({"rocksdb.raw.key.size": encode_uvarint(0)}, "records but a total key size of 0"),
         ({"rocksdb.num.entries": encode_uvarint(3)}, "rocksdb.num.entries is 3"),
         ({"rocksdb.raw.value.size": encode_uvarint(9)}, "rocksdb.raw.value.size is 9"),
-        ({"rocksdb.format.version": encode_uvarint(4)}, "the footer says format 2"),
-        ({"rocksdb.index.key.is.user.key": b"\1"}, "an index of user keys in a file of format 2"),
-        ({"rocksdb.index.value.is.delta.encoded": b"\1"}, "delta values in a file of format 2"),
+        ({"rocksdb.format.version": encode_uvarint(4)}, "the footer says format version 2"),
+        (
+            {"rocksdb.index.key.is.user.key": b"\1"},
+            "user keys as separators, which SST format version 2",
+        ),
+        (
+            {"rocksdb.index.value.is.delta.encoded": b"\1"},
+            "delta-encoded values, which SST format version 2",
+        ),
         ({"rocksdb.block.based.table.index.type": b"\7\0\0\0"}, "index type 7"),
-        ({"rocksdb.comparator": b"other"}, "the order of other"),
+        ({"rocksdb.comparator": b"other"}, "the comparator other"),
     ],
 )
 def test_properties_that_contradict_the_file(changed: dict[str, bytes], what: str) -> None:
@@ -128,11 +136,14 @@ def test_an_index_as_it_should_be() -> None:
 @pytest.mark.parametrize(
     ("entries", "what"),
     [
-        ([(b"a", FIRST), (b"d", SECOND)], "the block's keys are not where the index says"),
-        ([(b"b", FIRST), (b"c", SECOND)], "the block's keys are not where the index says"),
-        ([(b"d", FIRST), (b"b", SECOND)], "the index's separators do not ascend"),
-        ([(b"b", FIRST), (b"d", FIRST)], "leads back"),
-        ([(b"b", FIRST), (b"d", BlockHandle(SECOND.offset + 60, 9))], "no data"),
+        ([(b"a", FIRST), (b"d", SECOND)], "keys are outside the range that the index gives"),
+        ([(b"b", FIRST), (b"c", SECOND)], "keys are outside the range that the index gives"),
+        ([(b"d", FIRST), (b"b", SECOND)], "the SST index's separators do not ascend"),
+        ([(b"b", FIRST), (b"d", FIRST)], "points to a block before"),
+        (
+            [(b"b", FIRST), (b"d", BlockHandle(SECOND.offset + 60, 9))],
+            "outside the file's data blocks",
+        ),
     ],
 )
 def test_an_index_that_misleads(

@@ -209,7 +209,7 @@ SOUND = [(internal(key), value) for key, value in records(10)]
         ([[SOUND[1], SOUND[0]]], "do not ascend"),
         ([[SOUND[0], SOUND[0]]], "do not ascend"),
         ([SOUND[5:], SOUND[:5]], "do not ascend"),
-        ([SOUND[:5], SOUND[4:]], "not where the index says"),
+        ([SOUND[:5], SOUND[4:]], "outside the range that the index gives"),
         ([[(internal(b"a", 0), b"")]], "a deletion"),
         ([[(internal(b"a", 2), b"x")]], "a merge operand"),
         ([[(b"short", b"x")]], "too short"),
@@ -226,7 +226,7 @@ def test_an_empty_block_is_damage() -> None:
     handle = builder.add(encode_block([]))
     index = [(internal(b"a"), varints(handle.offset, handle.size))]
     damages = verify(builder.finish(index, builder.properties([[]], len(builder.out))))
-    assert [d.what for d in damages] == ["the block holds no records"]
+    assert [d.what for d in damages] == ["the data block holds no records"]
 
 
 def test_a_wrong_first_key_in_the_index_is_damage() -> None:
@@ -235,7 +235,9 @@ def test_a_wrong_first_key_in_the_index_is_damage() -> None:
     value = varints(handle.offset, handle.size, len(SOUND[1][0])) + SOUND[1][0]
     properties = builder.properties([SOUND], len(builder.out))
     damages = verify(builder.finish([(SOUND[-1][0], value)], properties))
-    assert [d.what for d in damages] == ["the index names another first key"]
+    assert [d.what for d in damages] == [
+        "the data block's first key differs from the first key in the index"
+    ]
 
 
 @pytest.mark.parametrize("name", ["num.entries", "num.data.blocks", "raw.key.size", "data.size"])
@@ -246,16 +248,19 @@ def test_properties_that_do_not_count_what_is_there_are_damage(name: str) -> Non
 
 def test_bytes_of_no_block_are_damage() -> None:
     builder = TableBuilder(out=b"12345")
-    assert any("skips from 0" in d.what for d in verify(builder.build([SOUND])))
+    assert any("skips from offset 0" in d.what for d in verify(builder.build([SOUND])))
     builder = TableBuilder()
     handle = builder.add(encode_block(SOUND))
     properties = builder.properties([SOUND], len(builder.out))
     builder.out += b"gap"
     index = [(SOUND[-1][0], varints(handle.offset, handle.size))]
     damages = verify(builder.finish(index, properties))
-    assert [d.what for d in damages] == ["3 bytes belong to no block"]
+    assert [d.what for d in damages] == ["3 bytes of the SST file belong to no block"]
     data = TableBuilder().build([SOUND])
-    assert any("5 bytes belong" in d.what for d in verify(data[:-53] + b"12345" + data[-53:]))
+    assert any(
+        "5 bytes of the SST file belong" in d.what
+        for d in verify(data[:-53] + b"12345" + data[-53:])
+    )
 
 
 def test_a_block_swapped_with_another_is_damage(tmp_path: Path) -> None:
@@ -306,7 +311,7 @@ def test_damage_without_end_is_cut_off() -> None:
         damages.add(offset, "bad")
         damages.add(0, "bad")
     assert len(damages.all()) == DamageList.LIMIT + 1
-    assert "more damage" in damages.all()[-1].what
+    assert "more corruption" in damages.all()[-1].what
 
 
 def bomb() -> bytes:

@@ -82,7 +82,7 @@ def test_an_index_that_leads_back_is_corruption() -> None:
         block = encode_block([(b"a", varints(0, 10)), (b"b", varints(second.offset, second.size))])
         entries = index_entries(block, PLAIN)
         assert next(entries).handle == BlockHandle(0, 10)
-        with pytest.raises(CorruptionError, match="leads back"):
+        with pytest.raises(CorruptionError, match="points to a block before"):
             next(entries)
 
 

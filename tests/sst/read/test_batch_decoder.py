@@ -165,14 +165,14 @@ def test_a_run_may_be_long() -> None:
 
 
 def test_a_run_that_is_too_long_is_refused() -> None:
-    with pytest.raises(CorruptionError, match="a run of more than 1024 entries"):
+    with pytest.raises(CorruptionError, match="more than 1024 entries between restart points"):
         decode_blocks(PlainBlocks.of([numbered_block(0, 1025)]))
 
 
 def test_a_long_run_among_many_short_ones_is_refused() -> None:
     short = [numbered_block(1000 + n, 1) for n in range(300)]
     assert by_columns(short) == one_by_one(short)
-    with pytest.raises(CorruptionError, match="of very different lengths"):
+    with pytest.raises(CorruptionError, match="differ too much in length"):
         decode_blocks(PlainBlocks.of([numbered_block(0, 1000), *short]))
 
 

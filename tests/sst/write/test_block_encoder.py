@@ -146,7 +146,9 @@ def test_the_steps_it_is_written_in_do_not_show(
 def test_keys_out_of_order_name_the_file(tmp_path: Path) -> None:
     writer = SstWriter(tmp_path / "a.sst", Compression())
     writer.write([b"b"], [b""])
-    with pytest.raises(CorruptionError, match=r"a\.sst: keys are out of order at 61"):
+    with pytest.raises(
+        CorruptionError, match=r"a\.sst: cannot write .*: keys are out of order at 61"
+    ):
         writer.write([b"a"], [b""])
     writer.abandon()
     assert not list(tmp_path.iterdir())
@@ -155,7 +157,9 @@ def test_keys_out_of_order_name_the_file(tmp_path: Path) -> None:
 def test_keys_out_of_order_within_a_batch_are_found_at_the_end(tmp_path: Path) -> None:
     writer = SstWriter(tmp_path / "a.sst", Compression())
     writer.write([b"b", b"a", b"c"], [b"", b"", b""])
-    with pytest.raises(CorruptionError, match=r"a\.sst: keys are out of order at 61"):
+    with pytest.raises(
+        CorruptionError, match=r"a\.sst: cannot write .*: keys are out of order at 61"
+    ):
         writer.finish()
     writer.abandon()
 

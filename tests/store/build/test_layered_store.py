@@ -78,7 +78,7 @@ def test_a_file_with_keys_outside_its_bounds_is_named(tmp_path: Path) -> None:
         layer_file(tmp_path / "good", {KEYS[0]: b"0"}),
         LayerFile("b/bad", layer_file(tmp_path / "f", {KEYS[5]: b""}).path, "write", b"z", KEYS[5]),
     ]
-    with pytest.raises(CorruptionError, match=r"^b/bad: holds keys outside"):
+    with pytest.raises(CorruptionError, match=r"^b/bad: the SST file holds keys outside"):
         build_layers(tmp_path / "db", [files])
 
 

@@ -26,7 +26,7 @@ def test_a_data_directory_and_its_db_are_the_same_store(data_dir: Path) -> None:
 def test_a_folder_beside_or_above_the_store_is_told_from_it(data_dir: Path) -> None:
     (data_dir / "snap").mkdir()
     for path in (data_dir / "snap", data_dir.parent):
-        with pytest.raises(SourceError, match=f"give {data_dir}$"):
+        with pytest.raises(SourceError, match=f"specify {data_dir}$"):
             locate(path)
 
 
@@ -35,7 +35,7 @@ def test_a_folder_beside_or_above_the_store_is_told_from_it(data_dir: Path) -> N
     [
         (lambda path: None, "no such directory"),
         (lambda path: path.write_text("x"), "not a directory"),
-        (lambda path: path.mkdir(), "no RocksDB directory"),
+        (lambda path: path.mkdir(), "not a RocksDB directory"),
         (
             lambda path: (path.mkdir(), (path / "MANIFEST-000001").touch()),
             "CURRENT file is missing",
@@ -79,7 +79,7 @@ def test_a_dictionary_that_names_no_encrypted_file_is_no_obstacle(data_dir: Path
 
 def test_an_unreadable_dictionary_is_refused(data_dir: Path) -> None:
     (data_dir / "file.dict").write_bytes(b"\xff" * 40 + b"db/000012.sst" + b"\xff")
-    with pytest.raises(CorruptionError, match=r"file\.dict: unknown version 255"):
+    with pytest.raises(CorruptionError, match=r"file\.dict: .* unknown version 255"):
         locate(data_dir)
 
 

@@ -91,15 +91,15 @@ def test_damage_before_the_tail_is_refused(path: Path) -> None:
     [
         ("too few for its header", b""),
         ("too few for its header", b"\2\0\0"),
-        ("where at most 268,435,456 are read", b"\2" + bytes(7) + b"\0\0\1" + bytes(5)),
+        ("the limit is 268,435,456", b"\2" + bytes(7) + b"\0\0\1" + bytes(5)),
         ("unknown version 3", b"\3" + bytes(15)),
         ("its header says", file_dict({"/a": info(1)}, 1)[:-1]),
         ("its header says", file_dict({"/a": info(1)}, 2)[:-1]),
         ("its header says", file_dict({"/a": info(1)}, 1) + b"x"),
         ("garbled", header(b"\xff" * 9, 2) + b"\xff" * 9),
         ("removes '/a'", file_dict({}, 2, record(REMOVE, "/a"))),
-        ("unknown kind 7", file_dict({}, 2, record(7, "/a"))),
-        ("give its master key", sealed(b"", bytes(32))),
+        ("unknown record type 7", file_dict({}, 2, record(7, "/a"))),
+        ("specify its master key", sealed(b"", bytes(32))),
     ],
     ids=lambda told: told if isinstance(told, str) else "",
 )

@@ -67,7 +67,9 @@ def test_the_previous_key_counts_after_a_change(store: EncryptedStore) -> None:
     configure(store, in_file(another_key(store)), in_file(store.key_file))
     assert keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f").key == store.data_key
     # The one that is given is the only one.
-    with pytest.raises(SourceError, match=r"not encrypted by the master key in .*another\.key"):
+    with pytest.raises(
+        SourceError, match=r"cannot be decrypted with the master key in .*another\.key"
+    ):
         keys_of(store, another_key(store)).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 
@@ -80,16 +82,16 @@ def test_wrong_and_missing_keys_are_told(store: EncryptedStore) -> None:
     with pytest.raises(SourceError, match=r"key\.dict: .*encrypted at rest.*--master-key FILE$"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, in_file(store.path / "gone.key"))
-    with pytest.raises(SourceError, match=r"last_tikv\.toml names .*gone\.key, which is not here"):
+    with pytest.raises(SourceError, match=r"last_tikv\.toml names .*gone\.key, not found on this"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, in_file(another_key(store)), in_file(another_key(store)))
-    with pytest.raises(SourceError, match="not encrypted by the master key in"):
+    with pytest.raises(SourceError, match="cannot be decrypted with the master key in"):
         keys_of(store, None).cipher(KEY_ID, pb.AES256_CTR, "f")
 
 
 def test_a_key_in_a_kms_is_refused_by_name(store: EncryptedStore) -> None:
     store.write_key_dict(store.master_key, kms_vendor=b"AWS", kms_ciphertext_key=b"x" * 40)
-    with pytest.raises(SourceError, match=r"a KMS keeps \(AWS\)"):
+    with pytest.raises(SourceError, match=r"held in a KMS \(AWS\)"):
         keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f")
     configure(store, 'type = "kms"\nvendor = "gcp"\nkey-id = "projects/p/key"\nregion = "r"')
     with pytest.raises(SourceError, match=r"\(gcp, key projects/p/key\)"):
@@ -113,7 +115,7 @@ def test_a_configuration_that_says_nothing_is_no_obstacle(
 @pytest.mark.parametrize("content", [b"\xff", b"]" * 9, b"a=" + b"[" * 9999], ids=range(3))
 def test_a_configuration_that_is_no_toml_is_told(store: EncryptedStore, content: bytes) -> None:
     (store.path / "last_tikv.toml").write_bytes(content)
-    with pytest.raises(SourceError, match=r"last_tikv\.toml: no readable TOML.*--master-key"):
+    with pytest.raises(SourceError, match=r"last_tikv\.toml: .*not valid TOML.*--master-key"):
         keys_of(store, store.key_file)
 
 
@@ -132,7 +134,9 @@ def test_what_is_no_key_file_is_told_without_its_content(
     store: EncryptedStore, content: bytes
 ) -> None:
     store.key_file.write_bytes(content)
-    with pytest.raises(SourceError, match=r"holds no master key: 64 hex|cannot be read") as caught:
+    with pytest.raises(
+        SourceError, match=r"invalid master key file: expected 64 hex|cannot be read"
+    ) as caught:
         keys_of(store, store.key_file).cipher(KEY_ID, pb.AES256_CTR, "f")
     assert not content or content[:8].decode("latin-1") not in str(caught.value)
 
@@ -151,18 +155,18 @@ def test_a_key_that_others_may_read_draws_a_warning(
     keys = MasterKeys(store.key_file, read_tikv_config(store.path / "db"), told.append)
     KeyDictionary(store.path / "key.dict", keys).cipher(KEY_ID, pb.AES256_CTR, "f")
     assert len(told) == warned
-    assert all("others may read or change" in line and "chmod o=" in line for line in told)
+    assert all("other users can read or change" in line and "chmod o=" in line for line in told)
 
 
 def test_unknown_methods_and_keys_are_refused_by_name(store: EncryptedStore) -> None:
     keys = keys_of(store, store.key_file)
-    with pytest.raises(SourceError, match=r"f\.sst: encrypted by method 9"):
+    with pytest.raises(SourceError, match=r"f\.sst: .*encryption method 9"):
         keys.cipher(KEY_ID, 9, "f.sst")  # type: ignore[arg-type]
     with pytest.raises(SourceError, match="method 0"):
         keys.cipher(KEY_ID, pb.UNKNOWN, "f.sst")
-    with pytest.raises(CorruptionError, match=r"f\.sst: encrypted with a key that .*key\.dict"):
+    with pytest.raises(CorruptionError, match=r"f\.sst: .*data key is missing from .*key\.dict"):
         keys.cipher(KEY_ID + 1, pb.AES256_CTR, "f.sst")
-    with pytest.raises(CorruptionError, match=r"by aes128-ctr, but its key .* has 32 bytes"):
+    with pytest.raises(CorruptionError, match=r"has 32 bytes, the wrong length for aes128-ctr"):
         keys.cipher(KEY_ID, pb.AES128_CTR, "f.sst")
     (store.path / "key.dict").write_bytes(sealed(b"", store.master_key, method=b"chacha"))
     with pytest.raises(SourceError, match="method 'chacha'"):

@@ -66,7 +66,7 @@ def test_a_link_to_the_directory_is_the_directory(data_dir: Path, tmp_path: Path
 
 def test_several_data_directories_are_ambiguous_unless_tikv_says_which(data_dir: Path) -> None:
     names = [*NAMES, "/mnt/b/db/000012.sst"]
-    with pytest.raises(SourceError, match=r"db of several data directories \(/mnt/b, /var"):
+    with pytest.raises(SourceError, match=r"db/ under several data directories \(/mnt/b, /var"):
         finder(data_dir).find(data_dir / "db" / "000012.sst", names)
     path = data_dir / "db" / "000012.sst"
     assert found(finder(data_dir, "/mnt/b"), path, names) == ["/mnt/b/db/000012.sst"]
@@ -88,7 +88,7 @@ def test_logs_elsewhere_are_found_by_name(data_dir: Path, tmp_path: Path) -> Non
     wal = tmp_path / "wal"
     names = [*NAMES, "/fast/wal/000004.log"]
     assert found(finder(data_dir), wal / "000004.log", names) == names[3:]
-    with pytest.raises(SourceError, match=r"000004\.log: file\.dict knows 2 files of that name"):
+    with pytest.raises(SourceError, match=r"000004\.log: .*file\.dict lists 2 files of that name"):
         finder(data_dir).find(wal / "000004.log", [*names, "/slow/wal/000004.log"])
     here = f"{wal}/000004.log"
     assert found(finder(data_dir), wal / "000004.log", [*names, here]) == [here]

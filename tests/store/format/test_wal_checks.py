@@ -63,7 +63,7 @@ def test_a_missing_log_is_refused(made: LoggedStore, number: int) -> None:
 def test_a_store_without_any_log_is_refused_unless_told_so(made: LoggedStore) -> None:
     for log in made.logs:
         log.unlink()
-    with pytest.raises(CorruptionError, match=r"no write-ahead log is there.*--wal-dir"):
+    with pytest.raises(CorruptionError, match=r"no write-ahead log found.*--wal-dir"):
         held(made.path)
     empty = made.path / "none"
     empty.mkdir()
@@ -86,7 +86,7 @@ def test_a_damaged_length_near_the_end_of_the_newest_log_is_damage(tmp_path: Pat
     at = (len(content) - 300) // BLOCK_SIZE * BLOCK_SIZE
     content[at + 5] ^= 0xF0
     log.write_bytes(content)
-    with pytest.raises(CorruptionError, match=f"{log.name}.*sound records follow"):
+    with pytest.raises(CorruptionError, match=f"{log.name}.*valid records follow"):
         held(store.path)
 
 
@@ -122,7 +122,7 @@ def test_logs_that_are_tracked_must_be_there_at_their_synced_size(tmp_path: Path
     assert len(held(path)) == 3001
     for change, told in (
         ("one missing", "is missing"),
-        ("one cut", "was cut: it has 1000 bytes"),
+        ("one cut", "is truncated: it has 1000 bytes"),
         ("all missing", "is missing"),
     ):
         copy = tmp_path / "kept"
@@ -195,7 +195,7 @@ def test_the_folder_that_options_name_for_logs_is_used(tmp_path: Path) -> None:
     (made.path / "999999.log").touch()
     assert held(made.path) == made.states[-1]
     shutil.copy(next(elsewhere.glob("*.log")), made.path)
-    with pytest.raises(SourceError, match=r"both there .* and in .*--wal-dir"):
+    with pytest.raises(SourceError, match=r"both in this directory .* and in .*--wal-dir"):
         held(made.path)
     assert held(made.path, wal_dir=elsewhere) == made.states[-1]
 

@@ -123,10 +123,10 @@ def test_logs_in_a_directory_of_their_own_are_read(killed_store: Path, tmp_path:
 
 def test_the_store_is_only_refused_for_its_key(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
-    with pytest.raises(SourceError, match="give its master key with --master-key FILE"):
+    with pytest.raises(SourceError, match="specify its master key with --master-key FILE"):
         Source(SourceOptions(store.path))
     store.write_key_file(store.key_file, bytes(32))
-    with pytest.raises(SourceError, match="not encrypted by the master key"):
+    with pytest.raises(SourceError, match="cannot be decrypted with the master key"):
         Source(options_of(store))
     (store.path / "key.dict").unlink()
     with pytest.raises(CorruptionError, match=r"key\.dict: missing"):
@@ -170,7 +170,9 @@ def test_a_log_that_does_not_decrypt_is_refused(killed_store: Path) -> None:
     for number in range(rounds(5, soak=200)):
         store.infos[f"{store.seen_at}/db/{log.name}"].iv = bytes([number] * 16)
         store.write_file_dict()
-        with pytest.raises(CorruptionError, match=rf"{log.name}: does not begin with a log's"):
+        with pytest.raises(
+            CorruptionError, match=rf"{log.name}: .*does not start with a valid record"
+        ):
             Source(options_of(store))
 
 

@@ -242,7 +242,7 @@ def test_too_little_memory_is_told_beforehand(
     with pytest.raises(StorageError, match=rf"up to \d+ MiB of a tmpfs; {shared_memory} has 5 MiB"):
         Source(options_of(store))
     monkeypatch.setattr(memory, "_is_memory", lambda place: False)
-    with pytest.raises(StorageError, match=f"{shared_memory} is none"):
+    with pytest.raises(StorageError, match=f"{shared_memory} is not a tmpfs"):
         Source(options_of(store))
 
 
@@ -255,7 +255,9 @@ def test_memory_that_runs_out_is_no_damage(
             raise Exception(f"IO error: No space left on device: {path}/000031.sst")
 
     monkeypatch.setattr(rocksdict, "Rdict", Full)
-    with pytest.raises(StorageError, match="log cannot be replayed there: No space left on device"):
+    with pytest.raises(
+        StorageError, match="replayed in this temporary directory: No space left on device"
+    ):
         flush._flush(killed_store / "db", killed_store)
 
 

@@ -100,7 +100,7 @@ def test_no_changed_byte_of_a_record_goes_unseen(codec: int) -> None:
     for at in range(offset, offset + size):
         content[at] ^= 0x10
         file = BlobFile(BytesReader(bytes(content)), "7.blob")
-        with pytest.raises(CorruptionError, match=rf"7\.blob: at offset {offset}: the record"):
+        with pytest.raises(CorruptionError, match=rf"7\.blob: at offset {offset}: the blob record"):
             file.read([offset], [size])
         content[at] ^= 0x10
 
@@ -110,7 +110,9 @@ def test_a_record_is_read_only_for_its_key_and_place() -> None:
     file = BlobFile(BytesReader(bytes(content)), "7.blob")
     offset, size = found[3]
     (record,) = file.read([offset], [size])
-    with pytest.raises(CorruptionError, match=f"at offset {offset}: the record is not that of key"):
+    with pytest.raises(
+        CorruptionError, match=f"at offset {offset}: the blob record does not belong to key"
+    ):
         file.value(offset, record, b"k004")
     for changed_offset, changed_size in (
         (offset, size - 1),
@@ -193,7 +195,9 @@ def test_an_index_of_gigabytes_takes_no_memory(tmp_path: Path) -> None:
     for claimed in (size, MAX_RECORD_SIZE + 1, (1 << 55) - 1):
         indexes = ByteStrings.of([index(7, 20, claimed)] * 3000)
         tracemalloc.start()
-        with pytest.raises(CorruptionError, match=r"^titandb/000007\.blob: at offset 20: a record"):
+        with pytest.raises(
+            CorruptionError, match=r"^titandb/000007\.blob: at offset 20: a blob record"
+        ):
             blobs.resolve(ByteStrings.of([b"k"] * 3000), StoredValues(indexes, indexes.lengths > 0))
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
         tracemalloc.stop()
@@ -218,7 +222,7 @@ def test_what_is_no_blob_index_is_told(damaged: bytes, tmp_path: Path) -> None:
     for indexes in ([damaged], [index(7, 20, 30), damaged], [damaged, index(7, 20, 30)]):
         stored = ByteStrings.of(indexes)
         is_blob = stored.lengths >= 0
-        with pytest.raises(CorruptionError, match=r"^store: .* in or behind key 6B"):
+        with pytest.raises(CorruptionError, match=r"^store: .* at or after key 6B"):
             blobs.resolve(ByteStrings.of([b"k"] * len(indexes)), StoredValues(stored, is_blob))
 
 

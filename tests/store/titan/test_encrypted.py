@@ -110,8 +110,14 @@ def test_an_encrypted_current_of_titan_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("forgotten", "told"),
     [
-        (BLOB, r"titandb/000002\.blob: is no plain blob file, and .*file\.dict has no entry"),
-        (f"db/titandb/{MANIFEST}", rf"titandb/{MANIFEST}: is no plain MANIFEST, and .*file\.dict"),
+        (
+            BLOB,
+            r"titandb/000002\.blob: not a valid unencrypted blob file, and .*file\.dict has no entry",
+        ),
+        (
+            f"db/titandb/{MANIFEST}",
+            rf"titandb/{MANIFEST}: not a valid unencrypted MANIFEST, and .*file\.dict",
+        ),
     ],
 )
 def test_a_file_without_its_entry_is_refused(forgotten: str, told: str, tmp_path: Path) -> None:
@@ -141,7 +147,10 @@ def test_a_store_without_its_titandb_is_no_smaller_backup(tmp_path: Path) -> Non
     at = ["--db", store.path, "--region-map", "none", "--storage", tmp_path / "repo", "--json"]
     done = bkctl("backup", *at, "--name", "b", "--master-key", store.key_file)
     assert done.code == 3
-    assert "000002.blob: missing, and the value of 7A" in done.document["errors"][0]["message"]
+    assert (
+        "000002.blob: the blob file is missing, but the value of 7A"
+        in done.document["errors"][0]["message"]
+    )
     assert not list((tmp_path / "repo").rglob("backupmeta"))
 
 

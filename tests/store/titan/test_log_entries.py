@@ -39,7 +39,7 @@ def test_types_of_blob_indexes_are_set_to_0(entries: list[bytes | tuple[bytes]])
 @pytest.mark.parametrize("kind", [0, 2, 255])
 def test_an_index_of_another_type_is_refused(kind: int) -> None:
     batch = HEAD + b"\x11" + string(b"key") + string(bytes([kind]) + INDEX[1:])
-    with pytest.raises(CorruptionError, match=f"of the unknown type {kind}"):
+    with pytest.raises(CorruptionError, match=f"has the unknown type {kind}"):
         with_marked_indexes(batch)
 
 

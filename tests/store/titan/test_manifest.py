@@ -52,10 +52,10 @@ def test_edits_of_many_blocks_count() -> None:
     [
         ([added(11, 3, 10)], "next file number"),
         ([], "next file number"),
-        ([next_file(9), next_file(8)], "the next file number 8, one before it 9"),
+        ([next_file(9), next_file(8)], "the next file number decreases from 9 to 8"),
         ([next_file(9), deleted(4)], "blob file 4 is deleted, but was never added"),
-        ([next_file(9) + varint(99) + varint(1)], "tag 99, which bkctl does not know"),
-        ([next_file(9) + added(14, 3, 10, 1, 0, 0, keys=(b"a",)) + varint(50)], "cut short"),
+        ([next_file(9) + varint(99) + varint(1)], "unsupported version edit with tag 99"),
+        ([next_file(9) + added(14, 3, 10, 1, 0, 0, keys=(b"a",)) + varint(50)], "is truncated"),
         ([next_file(9) + added(11, 3)], "cut short"),
     ],
 )

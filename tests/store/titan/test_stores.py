@@ -183,19 +183,25 @@ def test_a_range_with_a_missing_blob_fails_by_its_name(tmp_path: Path) -> None:
     assert done.code == 3
     (error,) = done.document["errors"]
     assert error["kind"] == "corruption"
-    assert f"{blob}: titandb's MANIFEST does not name it, but the value of 7A" in error["message"]
+    assert (
+        f"{blob}: titandb's MANIFEST does not list this blob file, but the value of 7A"
+        in error["message"]
+    )
     assert not list((tmp_path / "repo").rglob("backupmeta"))
     shutil.rmtree(store / "titandb")
     done = bkctl("backup", *at, "--name", "d")
     assert done.code == 3
-    assert "000002.blob: missing, and the value of 7A" in done.stderr
+    assert "000002.blob: the blob file is missing, but the value of 7A" in done.stderr
 
 
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        (lambda blob: blob.unlink(), r"000002\.blob: missing: titandb's MANIFEST names it"),
-        (lambda blob: os.truncate(blob, 100), r"000002\.blob: is 100 bytes, the MANIFEST says"),
+        (lambda blob: blob.unlink(), r"000002\.blob: missing: titandb's MANIFEST lists this file"),
+        (
+            lambda blob: os.truncate(blob, 100),
+            r"000002\.blob: wrong file size: the file is 100 bytes, the MANIFEST says",
+        ),
         (lambda blob: (blob.parent / "CURRENT").unlink(), "CURRENT: missing"),
         (lambda blob: (blob.parent / "CURRENT").write_text("x"), "does not name a MANIFEST"),
         (lambda blob: (blob.parent / MANIFEST).unlink(), f"{MANIFEST}: missing"),
@@ -256,7 +262,7 @@ def test_what_only_rocksdb_could_read_is_told_beside_blob_indexes(tmp_path: Path
     store.close()
     with (
         opened(tmp_path / "store") as view,
-        pytest.raises(CorruptionError, match=r"\.sst: holds range deletions; beside values in"),
+        pytest.raises(CorruptionError, match=r"\.sst: .*holds range deletions; .*Titan blob"),
     ):
         scan(view, 0, 30)
 
