@@ -112,7 +112,7 @@ def test_an_encrypted_current_of_titan_is_read(tmp_path: Path) -> None:
     [
         (
             BLOB,
-            r"titandb/000002\.blob: not a valid unencrypted blob file, and .*file\.dict has no entry",
+            r"titandb/000002\.blob: not a valid unencrypted blob file.*file\.dict has no entry",
         ),
         (
             f"db/titandb/{MANIFEST}",
