@@ -1,1 +1,1 @@
-"""Worker processes, and what every job of theirs tells."""
+"""Manages worker processes, signals, temporary files and the progress events of jobs."""

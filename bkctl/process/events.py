@@ -1,7 +1,7 @@
-"""What a run tells whoever watches it: the listener that displays, logs and metrics implement.
+"""Defines the progress events of a run, and the listener that displays, logs and metrics implement.
 
-All counts are cumulative for one range unless said otherwise; bytes are plain bytes (raw user key
-plus value), not compressed ones. Calls come from the parent process's main thread, in order.
+Counts are cumulative per range unless stated otherwise. `plain_bytes` are uncompressed bytes (raw
+user key plus value). Listeners are called in order from the parent process's main thread.
 """
 
 from __future__ import annotations
@@ -13,35 +13,37 @@ from msgspec import Struct
 
 
 class JobRegion(Protocol):
-    """The region of a range in work, as far as whoever watches needs it."""
+    """The properties of a range's Region that listeners need."""
 
     @property
     def id(self) -> int:
-        """Its id."""
+        """The Region ID."""
 
     @property
     def approximate_keys(self) -> int | None:
-        """The region map's estimate of its keys, if there is one."""
+        """The Region map's estimate of the number of keys, if available."""
 
 
 class JobRange(Protocol):
-    """A range in work; keys are raw user keys, an empty one being no bound."""
+    """A key range being processed; its keys are raw user keys, and an empty key means unbounded."""
 
     @property
     def region(self) -> JobRegion:
-        """The region it is a part of."""
+        """The Region that contains the range."""
 
     @property
     def raw_start_key(self) -> bytes:
-        """Where it begins."""
+        """The inclusive start of the range."""
 
     @property
     def raw_end_key(self) -> bytes:
-        """Where it ends."""
+        """The exclusive end of the range."""
 
 
 class JobFile(Protocol):
-    """A file that was made of a range: its column family, records, plain and stored bytes."""
+    """A file written for a range: its column family, record count, and uncompressed and stored
+    size.
+    """
 
     @property
     def cf(self) -> str:
@@ -49,22 +51,22 @@ class JobFile(Protocol):
 
     @property
     def total_kvs(self) -> int:
-        """The records that count in it."""
+        """The number of key-value pairs counted for the file."""
 
     @property
     def total_bytes(self) -> int:
-        """Their plain bytes."""
+        """The uncompressed size of the key-value pairs, in bytes."""
 
     @property
     def size(self) -> int:
-        """Its bytes as stored."""
+        """The size of the file in storage, in bytes."""
 
 
 class OperationCounts(Struct, frozen=True):
-    """The counts of one operation, named as the method of Storage or RandomReader.
+    """Statistics for one storage operation, named after the method of Storage or RandomReader.
 
-    `seconds` is the time spent in calls, their retries and pauses included; bytes are those of
-    objects, counted once however often they were sent. NotFoundError counts as an answer.
+    `seconds` is the time spent in calls, including retries and backoff. An object's bytes are
+    counted once, however often they were sent. NotFoundError is not counted as a failure.
     """
 
     operation: str
@@ -76,7 +78,7 @@ class OperationCounts(Struct, frozen=True):
     seconds: float = 0.0
 
     def plus(self, other: OperationCounts) -> OperationCounts:
-        """Add up two counts of the same operation."""
+        """Return the sum of two sets of statistics for the same operation."""
         return OperationCounts(
             self.operation,
             self.calls + other.calls,
@@ -89,11 +91,11 @@ class OperationCounts(Struct, frozen=True):
 
 
 class PhaseSeconds(Struct, frozen=True):
-    """How many seconds the phases of a range took, named as TiKV names them.
+    """The duration in seconds of each phase of backing up a range, using TiKV's phase names.
 
-    `snapshot` is opening the store's view, which the first range of a worker pays for; `scan` is
-    reading records and making files of them; `save` is completing, hashing and storing the files,
-    which goes on beside the scan of what follows.
+    `snapshot` is opening the store snapshot, which happens for a worker's first range. `scan` is
+    reading records and building files. `save` is finishing, hashing and uploading the files, which
+    runs concurrently with the next scan.
     """
 
     snapshot: float = 0.0
@@ -102,10 +104,10 @@ class PhaseSeconds(Struct, frozen=True):
 
 
 class DoneRange(Struct, frozen=True):
-    """A range that is done: its records, their plain bytes, and its files' bytes as stored.
+    """A completed range, with its record count, uncompressed size and stored size.
 
-    `files` and `seconds` are known of backups and merges only. Small neighbours may be backed up as
-    one range: `count` tells how many, and `backup_range` has the keys of all.
+    `files` and `seconds` are set only for backups and merges. Small adjacent ranges may be backed
+    up as one: `count` is their number, and `backup_range` spans all of them.
     """
 
     backup_range: JobRange
@@ -118,35 +120,39 @@ class DoneRange(Struct, frozen=True):
 
 
 class Listener:
-    """Receives a run's events; every method returns at once and raises nothing.
+    """A receiver of a run's progress events; every method must return promptly and never raise.
 
-    This one heeds none: a subclass has methods for those that it does.
+    This base class ignores all events. Subclasses override the methods that they need.
     """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        """The plan is known and workers start; keys are the region map's estimate, if any."""
+        """Handle the start of the workers; `approximate_keys` is the Region
+        map's estimate, if any.
+        """
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """Worker number `worker` (from 0) begins a range."""
+        """Handle the start of a range in worker number `worker` (counted from 0)."""
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """The range in work at `worker` has emitted this many records and plain bytes so far."""
+        """Handle a progress update: the records and uncompressed bytes of the
+        current range so far.
+        """
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        """A range that was in work at `worker` is saved."""
+        """Handle a range that `worker` has finished and saved."""
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        """A range failed; `kind` is one of `bkctl.errors.KINDS`."""
+        """Handle a failed range; `kind` is one of `bkctl.errors.KINDS`."""
 
     def finished(self) -> None:
-        """The run is over, however it ended; releases the terminal."""
+        """Handle the end of the run, successful or not, and release the terminal."""
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
-        """The storage was used this much more, by a worker or the run itself."""
+        """Handle additional storage statistics from a worker or the main process."""
 
 
 class Listeners(Listener):
-    """Passes every event on to several listeners."""
+    """A listener that forwards every event to several listeners."""
 
     def __init__(self, *listeners: Listener) -> None:
         self._listeners = listeners

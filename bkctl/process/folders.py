@@ -1,14 +1,14 @@
-"""Private temporary folders, which no run leaves behind for good, be it killed.
+"""Creates private temporary directories that are cleaned up even after a run is killed.
 
-    .PREFIX…/   being made
+    .PREFIX…/   being created
     PREFIX…/
-      owner     locked (flock) for as long as the folder is used; a free lock marks a leftover
+      owner     locked (flock) while the directory is in use; a free lock marks a leftover
 
-The owner file is there, locked, before the folder gets its name, and goes as the last of it: at
-whatever moment a run is killed, the next one that makes such a folder knows what to remove. A part
-of it may be worth keeping: then the next one takes the folder up, with that part alone. Names
-alone prove nothing where others may write: a leftover is a real folder of our own user, and is
-removed through its handle, whatever its name may lead to by then.
+The owner file is created and locked before the directory gets its final name, and is removed last.
+Whenever a run is killed, the next run that creates such a directory can therefore identify the
+leftovers. If a subdirectory is worth keeping, the next run reuses the directory with only that
+subdirectory. Names cannot be trusted where other users can write, so a leftover must be a real
+directory owned by this user, and is removed through its descriptor.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from bkctl.process.files.trees import OPEN_FOLDER, empty_folder, opened_folder, 
 from bkctl.process.shortage import reason_of
 
 _OWNER = "owner"
-# Not what is no plain file, and no waiting for the other end of a pipe.
+# Do not follow a symbolic link, and do not block on a named pipe.
 _OPEN_OWNER = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-# What tempfile puts behind a prefix.
+# The random suffix that tempfile appends to a prefix.
 _RANDOM = r"[a-z0-9_]{8}"
-# Nobody takes so long to make one.
+# A directory that is still being created after this long is a leftover.
 _HOUR = 3600
 
 
 @contextlib.contextmanager
 def making_files(place: Path) -> Iterator[None]:
-    """Turn what goes wrong with temporary files in `place` into a StorageError with advice."""
+    """Convert an OSError in the block to a StorageError about temporary files in `place`."""
     try:
         yield
     except OSError as e:
         raise StorageError(
-            f"{e.filename or place}: no room for temporary files ({reason_of(e)}); "
-            "set TMPDIR or --work-dir to a directory with space"
+            f"cannot create temporary files in {e.filename or place}: {reason_of(e)}. Set "
+            "--work-dir or TMPDIR to a writable directory with free space"
         ) from None
 
 
 class PrivateFolder:
-    """A new folder at `path`, as a context manager; it is gone at the end of the block."""
+    """A context manager for a new temporary directory at `path`, which is removed on exit."""
 
     def __init__(
         self,
@@ -60,22 +60,24 @@ class PrivateFolder:
         *,
         kept: str = "",
     ) -> None:
-        """Make it in `base` (default: the system's); its name begins with `prefix`.
+        """Create a directory whose name starts with `prefix` in `base` (default: the system's
+        TMPDIR).
 
-        `making` says what cannot be made, as a StorageError unless it is another's. `kept` is the
-        name of a folder in it that `leave` keeps; one that a run left, killed or not, is taken up.
+        `making` converts errors during creation, by default to StorageError. `kept` names a
+        subdirectory that `leave` preserves; if an earlier run left one, killed or not, it is
+        reused.
         """
         base = Path(base or tempfile.gettempdir())
         self._kept = kept
         with making(base):
-            left = _take_up(base, prefix, kept) if kept else None
+            left = _reuse_leftover(base, prefix, kept) if kept else None
             remove_leftovers(base, prefix)
             if left is not None:
                 self.path, self._folder, self._owner = left
                 return
             unnamed = Path(tempfile.mkdtemp(prefix=f".{prefix}", dir=base))
             self._folder = os.open(unnamed, OPEN_FOLDER)
-            self._owner = _own(self._folder)
+            self._owner = _lock_owner_file(self._folder)
             self.path = unnamed.rename(base / unnamed.name.removeprefix("."))
 
     def __enter__(self) -> Path:
@@ -85,46 +87,50 @@ class PrivateFolder:
         self.close()
 
     def close(self) -> None:
-        """Remove it; may be called twice."""
+        """Remove the directory; calling this again has no effect."""
         if self._folder < 0:
             return
         with contextlib.suppress(OSError), _opened_base(self.path.parent) as base:
             _remove(base, self.path.name, self._folder)
-        self._let_go()
+        self._release()
 
     def leave(self) -> None:
-        """Remove all but what is kept for the next one; with nothing to keep, as `close`."""
+        """Remove everything except the subdirectory kept for the next run; if
+        it is empty, `close`.
+        """
         if self._folder < 0:
             return
         is_kept = True
         with contextlib.suppress(OSError):
-            is_kept = _clear_but(self._folder, self._kept)
+            is_kept = _clear_except(self._folder, self._kept)
         if is_kept:
-            self._let_go()
+            self._release()
         else:
             self.close()
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         os.close(self._folder)
         os.close(self._owner)
         self._folder = self._owner = -1
 
 
 def refuse_work_dir_in(root: str, base: Path | None) -> None:
-    """Raise UsageError where folders made in `base` would lie in a repository at `root`.
+    """Raise UsageError if temporary directories in `base` would be inside the repository at `root`.
 
-    For who puts into them what the repository may hold encrypted only. "" is a root elsewhere.
+    For callers that write plaintext temporary files for an encrypted repository. `root` is "" if
+    the repository is not local.
     """
     real = Path(os.path.realpath(base or tempfile.gettempdir()))
     if root and real.is_relative_to(os.path.realpath(root)):
         raise UsageError(
-            f"{real} lies in the repository, which would get plain temporary files beside the "
-            "encrypted ones; give another --work-dir, or set TMPDIR"
+            f"the work directory {real} is inside the repository, so plaintext temporary files "
+            "would be stored next to the encrypted backups; specify a --work-dir or TMPDIR "
+            "outside the repository"
         )
 
 
 def remove_leftovers(base: Path, prefix: str) -> None:
-    """Remove the private folders in `base` whose process was killed; those of living ones stay."""
+    """Remove the temporary directories in `base` that killed processes left; keep those in use."""
     ours = re.compile(rf"(\.?){re.escape(prefix)}{_RANDOM}")
     with contextlib.suppress(OSError), _opened_base(base) as parent:
         for name in os.listdir(parent):
@@ -133,10 +139,11 @@ def remove_leftovers(base: Path, prefix: str) -> None:
                     _remove_leftover(parent, name, is_unnamed=bool(match[1]))
 
 
-def _take_up(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
-    """A folder that a run left with something kept in it: its path, its handle and its owner's.
+def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
+    """Take over a leftover directory with kept content; return its path, descriptor and owner lock.
 
-    It gets a new name: a helper that outlives its killed run for a moment writes nowhere then.
+    Return None if there is none. The directory is renamed so that a subprocess that briefly
+    outlives its killed run cannot write to it.
     """
     ours = re.compile(rf"{re.escape(prefix)}{_RANDOM}")
     names: list[str] = []
@@ -151,18 +158,20 @@ def _take_up(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None
                 fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 path = base / f"{prefix}{os.urandom(4).hex()}"
                 os.rename(base / name, path)
-                if _clear_but(folder, kept):
+                if _clear_except(folder, kept):
                     return path, folder, owner
         except OSError:
-            pass  # a living run's, or nothing of ours
+            pass  # in use by a running process, or not created by bkctl
         for descriptor in (folder, owner):
             if descriptor >= 0:
                 os.close(descriptor)
     return None
 
 
-def _clear_but(folder: int, kept: str) -> bool:
-    """Remove all but the owner file and what is kept, if there is any; whether there is."""
+def _clear_except(folder: int, kept: str) -> bool:
+    """Remove everything except the owner file and `kept`; do nothing and return False if `kept` is
+    empty.
+    """
     try:
         with opened_folder(kept, folder) as inner:
             if not os.listdir(inner):
@@ -190,7 +199,8 @@ def _remove_unowned(parent: int, name: str, folder: int) -> None:
     try:
         owner = os.open(_OWNER, _OPEN_OWNER, dir_fd=folder)
     except FileNotFoundError:
-        os.rmdir(name, dir_fd=parent)  # if it is empty: only that was left to do
+        # succeeds only if empty: the removal was interrupted at its last step
+        os.rmdir(name, dir_fd=parent)
         return
     try:
         if stat.S_ISREG(os.fstat(owner).st_mode):
@@ -201,7 +211,7 @@ def _remove_unowned(parent: int, name: str, folder: int) -> None:
 
 
 def _remove(parent: int, name: str, folder: int) -> None:
-    """Remove the open folder `name` as far as that goes, and its owner file after all else."""
+    """Remove the open directory `name`, its owner file last, ignoring errors."""
     with contextlib.suppress(OSError):
         empty_folder(folder, kept=_OWNER)
         with contextlib.suppress(FileNotFoundError):
@@ -209,8 +219,8 @@ def _remove(parent: int, name: str, folder: int) -> None:
         os.rmdir(name, dir_fd=parent)
 
 
-def _own(folder: int) -> int:
-    """Mark a folder as in use until the descriptor returned is closed."""
+def _lock_owner_file(folder: int) -> int:
+    """Mark a directory as in use until the returned descriptor is closed."""
     owner = os.open(_OWNER, _OPEN_OWNER | os.O_CREAT, 0o600, dir_fd=folder)
     fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return owner
@@ -218,7 +228,9 @@ def _own(folder: int) -> int:
 
 @contextlib.contextmanager
 def _opened_base(base: Path) -> Iterator[int]:
-    """The directory that private folders are made in: the user named it, perhaps by a link."""
+    """Open the parent of the temporary directories, which the user may have named by a symbolic
+    link.
+    """
     descriptor = os.open(base, OPEN_FOLDER & ~os.O_NOFOLLOW)
     try:
         yield descriptor

@@ -1,8 +1,8 @@
-"""Signs of life that a worker process gives to its parent, and what it says it has in hand.
+"""Sends heartbeats from a worker process to its parent, and detects stuck workers.
 
-What gives them asks `beat`, `waiting` and `note` here, in whatever process it runs: they do nothing
-where no heartbeats are wanted. Only a worker's main thread can beat: while it is stuck in a
-library, no other thread does so in its place.
+Code in any process may call `beat`, `waiting` and `note`; outside a worker they do nothing. Only a
+worker's main thread can send heartbeats, so other threads cannot hide that it is stuck in a
+library.
 """
 
 from __future__ import annotations
@@ -17,78 +17,80 @@ if TYPE_CHECKING:
     from bkctl.process.shared import Heartbeats
 
 SILENT_SECONDS = 60.0
-"""A worker that shows no sign of life for so long is taken for stuck."""
+"""A worker without a heartbeat for this long is considered stuck."""
 WAITING_SECONDS = 900.0
-"""So long it may be silent while it waits for something that has a deadline of its own."""
+"""The limit while the worker waits for an operation that has its own deadline."""
 STOPPING_SECONDS = 3.0
-"""So long it may be silent once all work is to stop."""
+"""The limit after the work has been cancelled."""
 BEAT_SECONDS = 2.0
-"""How long a worker may at most wait, where it can wait in steps, before it beats again."""
+"""The longest interval between heartbeats while a worker polls."""
 
-# A parent that was stopped itself, or that slept, has seen nothing of that time.
-_MOST_AT_A_LOOK = 5.0
+# Cap the time counted per check, because the parent itself may have been suspended.
+_MAX_SECONDS_PER_CHECK = 5.0
 _T = TypeVar("_T")
 
 
-_given: Heartbeats | None = None
+_current: Heartbeats | None = None
 
 
 def adopt(given: Heartbeats) -> None:
-    """In a worker: these are the heartbeats that its main thread gives from now on."""
-    global _given
+    """Make the calling thread, a worker's main thread, send its heartbeats to `given`."""
+    global _current
     given.own()
-    _given = given
+    _current = given
 
 
 def beat() -> None:
-    """Give a sign of life; nothing happens but in a worker's main thread."""
-    if _given is not None:
-        _given.beat()
+    """Send a heartbeat; do nothing outside a worker's main thread."""
+    if _current is not None:
+        _current.beat()
 
 
 def waiting() -> contextlib.AbstractContextManager[None]:
-    """Within the block, waiting may take as long as what is waited for allows itself."""
-    return contextlib.nullcontext() if _given is None else _given.waiting()
+    """Mark the block as a wait with its own deadline, during which heartbeats may pause."""
+    return contextlib.nullcontext() if _current is None else _current.waiting()
 
 
 def note(text: str) -> None:
-    """Say what a library is about to be given that may crash on it."""
-    if _given is not None:
-        _given.note(text)
+    """Record the store or file that a library is about to read, for the error message if it
+    crashes.
+    """
+    if _current is not None:
+        _current.note(text)
 
 
 def result_of(future: Future[_T]) -> _T:
-    """A future's result, waited for as long as it takes, with heartbeats meanwhile."""
+    """Wait for a future without a timeout, sending heartbeats, and return its result."""
     from concurrent.futures import wait
 
-    while _given is not None and not wait([future], BEAT_SECONDS).done:
+    while _current is not None and not wait([future], BEAT_SECONDS).done:
         beat()
     return future.result()
 
 
 class Watchdog:
-    """Watches over one worker's heartbeats, by a clock in seconds."""
+    """A monitor of one worker's heartbeats; `clock` returns seconds."""
 
     def __init__(self, heartbeat: Heartbeats, clock: Callable[[], float]) -> None:
         self._heartbeats, self._clock = heartbeat, clock
-        self._looked = clock()
+        self._checked_at = clock()
         self._beats = heartbeat.beats
         self.silence = 0.0
 
     def is_stuck(self, *, is_stopping: bool) -> bool:
-        """Look again: whether the worker has been silent for longer than it may be."""
+        """Check the heartbeats, and return whether the worker has been silent for too long."""
         self.look()
         if self._heartbeats.is_waiting:
             return self.silence >= WAITING_SECONDS
         return self.silence >= (STOPPING_SECONDS if is_stopping else SILENT_SECONDS)
 
     def look(self) -> None:
-        """Note how long there was no sign."""
+        """Update `silence`, the time since the last heartbeat."""
         now, beats = self._clock(), self._heartbeats.beats
-        passed = min(now - self._looked, _MOST_AT_A_LOOK)
+        passed = min(now - self._checked_at, _MAX_SECONDS_PER_CHECK)
         self.silence = self.silence + passed if beats == self._beats else 0.0
-        self._looked, self._beats = now, beats
+        self._checked_at, self._beats = now, beats
 
     def begin(self) -> None:
-        """From now on something is to be seen: a silence before does not count."""
-        self._looked, self._beats, self.silence = self._clock(), self._heartbeats.beats, 0.0
+        """Reset `silence`, and expect heartbeats from now on."""
+        self._checked_at, self._beats, self.silence = self._clock(), self._heartbeats.beats, 0.0

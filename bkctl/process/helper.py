@@ -1,9 +1,9 @@
-"""A process that answers requests, so that what may crash is not in the process that tells of it.
+"""Runs code that may crash in a subprocess, so that the parent survives to report the crash.
 
-    to it      a request, in a tuple of its own; it is killed in the end
-    from it    ("answer", what) any number of times, then ("end", None), or ("error", why)
+    to it      a request, wrapped in a tuple; the subprocess is killed at the end
+    from it    ("answer", value) any number of times, then ("end", None) or ("error", exception)
 
-It works on one request at a time, and waits with its answers until they are taken.
+The subprocess handles one request at a time, and blocks until its answers are read.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
 from bkctl.process.shortage import starved, what_failed
 
 Handler = Callable[[Any], Iterable[Any]]
-"""Gives the answers to a request, one by one; what it raises beside BkctlError is a crash."""
+"""Yields the answers to a request; any exception other than BkctlError counts as a crash."""
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 _ENDING_SECONDS = 10.0
 _ANSWER, _END, _ERROR = "answer", "end", "error"
 
 
 class HelperDiedError(WorkerDiedError):
-    """A helper ended with a request in work; `is_crash` tells that a library made it crash."""
+    """A subprocess exited during a request; `is_crash` is true if a library crashed it."""
 
     def __init__(self, how: str, *, is_crash: bool) -> None:
         super().__init__(how)
@@ -37,7 +37,9 @@ class HelperDiedError(WorkerDiedError):
 
 
 class Helper:
-    """Such a process; it starts with the first request, or with `start`, and ends with `close`."""
+    """A subprocess that handles requests; it starts on the first request or
+    `start`, until `close`.
+    """
 
     def __init__(
         self,
@@ -45,9 +47,9 @@ class Helper:
         name: str,
         is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`make` makes the handler in the process: it is importable by its name.
+        """Prepare a subprocess whose handler is created by `make`, a function importable by name.
 
-        While answers are waited for, `is_cancelled` is asked whether to give up soon.
+        `is_cancelled` is polled while waiting for answers.
         """
         self._make, self._name = make, name
         self._is_cancelled = is_cancelled
@@ -55,22 +57,22 @@ class Helper:
         self._connection: Connection | None = None
 
     def start(self) -> None:
-        """Start the process, if it does not run."""
+        """Start the subprocess unless it is already running."""
         if self._process is not None:
             return
-        self._connection, theirs = multiprocessing.Pipe()
+        self._connection, child_end = multiprocessing.Pipe()
         try:
             self._process = processes.start_shielded(
-                _serve, (theirs, self._make), f"bkctl-{self._name}"
+                _serve, (child_end, self._make), f"bkctl-{self._name}"
             )
         finally:
-            theirs.close()
+            child_end.close()
 
     def ask(self, request: Any) -> Iterator[Any]:
-        """Yield the answers; what is not taken of them ends the process.
+        """Send a request and yield its answers; abandoning the iterator kills the subprocess.
 
-        Raises the BkctlError that the handler raises, HelperDiedError, and CancelledError once
-        `is_cancelled` says so.
+        Raise the handler's BkctlError, HelperDiedError if the subprocess dies, and CancelledError
+        once `is_cancelled` returns True.
         """
         self.start()
         assert self._connection is not None
@@ -90,7 +92,7 @@ class Helper:
             self._process.join(_ENDING_SECONDS)
             code = self._process.exitcode
             if code == -SIGTERM and self._is_cancelled():
-                # Who ends all processes of a run at once meets this one as well.
+                # A signal sent to all processes of the run also terminates this one.
                 raise CancelledError(0) from None
             ending = processes.ending_of(code)
             raise HelperDiedError(ending.how, is_crash=ending.is_crash) from None
@@ -99,23 +101,28 @@ class Helper:
                 self.close()
 
     def _receive(self, connection: Connection) -> Any:
-        """The next message; a process that does nothing at all for a minute is killed."""
+        """Return the next message; raise HelperDiedError if the subprocess is inactive for a
+        minute.
+        """
         activity = Activity(self._process.pid)
-        quiet = unwanted = 0.0
-        while not connection.poll(_LOOK_SECONDS):
-            unwanted += _LOOK_SECONDS if self._is_cancelled() else 0
-            if unwanted >= STOPPING_SECONDS:
+        quiet = cancelled_seconds = 0.0
+        while not connection.poll(_POLL_SECONDS):
+            cancelled_seconds += _POLL_SECONDS if self._is_cancelled() else 0
+            if cancelled_seconds >= STOPPING_SECONDS:
                 raise CancelledError(0)
-            quiet = 0.0 if activity.goes_on() else quiet + _LOOK_SECONDS
+            quiet = 0.0 if activity.goes_on() else quiet + _POLL_SECONDS
             if quiet >= SILENT_SECONDS:
-                how = f"did nothing for {quiet:.0f} s and was killed; is there memory left?"
+                how = (
+                    f"the subprocess did nothing for {quiet:.0f} s and was killed; check that "
+                    "the machine has free memory"
+                )
                 raise HelperDiedError(how, is_crash=False)
         return connection.recv()
 
     def close(self, *, wait: bool = True) -> None:
-        """End the process; may be called twice, and a later request starts another.
+        """Kill the subprocess; this may be called twice, and a later request starts a new one.
 
-        Without `wait` it may still be there for some milliseconds.
+        Without `wait`, the process may exist for a few more milliseconds.
         """
         process, self._process = self._process, None
         if process is not None:
@@ -128,9 +135,10 @@ class Helper:
 
 
 class Activity:
-    """Whether a process does anything, by what the system knows of its threads.
+    """A detector of whether a process is active, based on its threads' states in /proc.
 
-    A library's one call may take long: it works, or waits for a disk. What hangs does neither.
+    A single library call may take long, but it uses CPU or waits for a disk. A hung process does
+    neither.
     """
 
     def __init__(self, pid: int) -> None:
@@ -138,7 +146,7 @@ class Activity:
         self._ticks = -1
 
     def goes_on(self) -> bool:
-        """Whether it has done something since it was asked last, or does now."""
+        """Return whether the process is active now or has used CPU time since the last call."""
         ticks, before = 0, self._ticks
         try:
             for task in self._tasks.iterdir():
@@ -147,13 +155,13 @@ class Activity:
                     return True
                 ticks += int(fields[11]) + int(fields[12])
         except (OSError, IndexError, ValueError):
-            return True  # no such system, or it ends just now: its pipe will tell
+            return True  # no /proc, or the process is exiting, which its pipe will show
         self._ticks = ticks
         return ticks != before
 
 
-def _refusing(error: BkctlError) -> Handler:
-    """Answers every request with an error."""
+def _failing_handler(error: BkctlError) -> Handler:
+    """Return a handler that raises `error` for every request."""
 
     def refuse(request: Any) -> Iterator[Any]:
         raise error
@@ -166,9 +174,9 @@ def _serve(connection: Connection, make: Callable[[], Handler]) -> None:
     try:
         handler = make()
     except Exception as e:
-        if (want := starved(e)) is None:
+        if (shortage := starved(e)) is None:
             raise
-        handler = _refusing(BkctlError(what_failed(want)))
+        handler = _failing_handler(BkctlError(what_failed(shortage)))
     while True:
         try:
             (request,) = connection.recv()
@@ -181,6 +189,6 @@ def _serve(connection: Connection, make: Callable[[], Handler]) -> None:
         except BkctlError as e:
             connection.send((_ERROR, e))
         except Exception as e:
-            if (want := starved(e)) is None:
+            if (shortage := starved(e)) is None:
                 raise
-            connection.send((_ERROR, BkctlError(what_failed(want))))
+            connection.send((_ERROR, BkctlError(what_failed(shortage))))

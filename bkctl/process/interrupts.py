@@ -1,8 +1,8 @@
-"""Signals that come when nothing can be undone any more: they change nothing, and say nothing.
+"""Handles termination signals, and ignores them once a command's outcome is final ("settled").
 
-A command whose outcome is there (a backup that is published, say) must not end with the code of
-an interrupt because a signal met it while it was clearing up. So every handler of the program asks
-`is_settled` first. It imports nothing but what is built in.
+A command that has succeeded (for example, a backup that is finalized) must not exit with an
+interrupt code because a signal arrived during cleanup. Every signal handler therefore checks
+`is_settled` first. This module imports only built-in modules.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ _AGAIN_SECONDS = 0.05
 
 _settled = False
 _is_settling = False
-# Signals that came meanwhile.
+# Signals deferred during a `settling` block.
 _waiting: list[int] = []
 
 
 def settle() -> None:
-    """From now on signals change nothing: the outcome is there, and the program about to end."""
+    """Mark the command's outcome as final, so that later signals are ignored."""
     global _settled
     _settled = True
 
 
 @contextlib.contextmanager
 def settling() -> Iterator[None]:
-    """The block brings the outcome about, in a step: signals wait until it is through or failed.
+    """Defer signals while the block commits the command's outcome.
 
-    If it is through, the outcome is settled, and they change nothing; else they are handled then.
-    Handlers run between any two steps of the main thread, whatever thread is told of a signal, so
-    that blocking signals would not do. To be kept short: nothing else breaks the block off.
+    If the block succeeds, the outcome is final and the signals are ignored; otherwise they are
+    handled afterwards. Blocking signals would not work, because Python runs handlers in the main
+    thread whichever thread receives the signal. Keep the block short, as it cannot be interrupted.
     """
     global _is_settling
     _is_settling = True
@@ -55,34 +55,34 @@ def settling() -> Iterator[None]:
 
 
 def unsettle() -> None:
-    """Signals count again: a command begins."""
+    """Make signals take effect again at the start of a command."""
     global _settled
     _settled = False
     _waiting.clear()
 
 
 def deafen() -> None:
-    """Let signals change nothing any more, to the very end of the process.
+    """Ignore termination signals for the rest of the process's life.
 
-    Python's own handlers end before the process does, and what is left of it could be killed then.
+    Python removes its own handlers during shutdown, when a signal could still kill the process.
     """
     for signum in _SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
 
 
 def is_settled() -> bool:
-    """Whether it is too late for signals."""
+    """Return whether the command's outcome is final, so that signals are ignored."""
     return _settled
 
 
 def end_at_once() -> None:
-    """Until the command line handles signals itself, let them end the program without a word."""
+    """Make signals exit the program silently until the command line installs its own handlers."""
     _install(_end)
 
 
 @contextlib.contextmanager
 def handled_by(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    """Within the block, signals go to `handler`."""
+    """Install `handler` for the termination signals for the duration of the block."""
     before = _install(handler)
     try:
         yield
@@ -93,10 +93,10 @@ def handled_by(handler: Callable[[int, FrameType | None], None]) -> Iterator[Non
 
 @contextlib.contextmanager
 def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
-    """Within the block, signals raise what `errors` has for them, until the outcome is settled.
+    """Make each signal in the block raise its exception from `errors`, until the outcome is final.
 
-    Raised where Python drops errors (a finalizer, a weak reference's callback), one is raised again
-    a moment later.
+    If Python discards the exception (in a finalizer or a weak reference callback), the signal is
+    sent again shortly afterwards.
     """
 
     def unwind(signum: int, frame: FrameType | None) -> None:
@@ -120,7 +120,8 @@ def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
 
 
 def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]:
-    # What the program was started to ignore (a shell's background jobs, SIGINT) stays ignored.
+    # Signals that were ignored at startup (such as SIGINT in a shell's background job) stay
+    # ignored.
     heard = [signum for signum in _SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN]
 
     def handle(signum: int, frame: FrameType | None) -> None:
@@ -135,7 +136,9 @@ def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]
 
 
 def _leave_terminal() -> None:
-    """Let what is said go nowhere if the terminal is gone: writing there would be an error."""
+    """Redirect stdout and stderr to /dev/null if their terminal is gone,
+    because writes would fail.
+    """
     import termios
 
     for stream in (1, 2):

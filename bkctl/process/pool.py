@@ -1,14 +1,15 @@
-"""A pool of worker processes that can be resized while it runs and closes when idle.
+"""Runs jobs in a pool of worker processes that can be resized and closes when idle.
 
-TiKV's ControlThreadPool, with processes: `adjust_with` grows at once, and shrinks only if more
-than ten workers would idle; running jobs always finish; `check_active` closes a pool that has had
-nothing to do for a time. A worker that dies costs the job it had, and is replaced; so does one that
-is killed as it gives no sign of life (`heartbeat`): it hangs in a library, say, for want of memory.
+This is TiKV's ControlThreadPool with processes: `adjust_with` grows the pool at once, and shrinks
+it only if more than ten workers would be idle; running jobs always finish; `check_active` closes a
+pool that has been idle for some time. If a worker dies, its job is lost and the worker is replaced.
+The same happens to a worker that is killed because its heartbeats stopped (`heartbeat`), for
+example in a library that ran out of memory.
 
-Jobs wait in one queue; a worker takes the next when it is free. Nothing here knows what a job is:
-`target(job, emit, cancelled)` runs it in the worker, `emit` sends anything picklable to the parent.
-What is left of a job when its target returns (a `Rest`, files on their way to a storage) does not
-keep the worker from the next one; the job is done when that is.
+Jobs wait in one queue, and are opaque to the pool: `target(job, emit, cancelled)` runs a job in the
+worker, and `emit` sends any picklable value to the parent. The target may return background work (a
+`Rest`, such as uploads in flight). The worker can then start its next job, and the first job is
+done when its background work is.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from bkctl.process.worker import EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
 _STARTS_BEFORE_GIVING_UP = 3
-# So often the pool looks after its workers while it waits for them.
-_LOOK_SECONDS = 1.0
-_MOST_AT_A_TIME = 64
+# How often the pool checks its workers while it waits for them.
+_POLL_SECONDS = 1.0
+_MAX_MESSAGES_PER_READ = 64
 
 
 class Emitted(Struct, frozen=True):
-    """Worker number `worker` sent `event`, of the job it runs (`job`) or of a rest."""
+    """An `event` that worker number `worker` sent for its current `job` or for background work."""
 
     worker: int
     job: Any
@@ -48,17 +49,17 @@ class Emitted(Struct, frozen=True):
 
 
 class JobDone(Struct, frozen=True):
-    """Worker number `worker` has finished `job`."""
+    """The event that worker number `worker` has finished `job`."""
 
     worker: int
     job: Any
 
 
 class Again(Enum):
-    """What of a job that was lost may be tried again.
+    """The parts of a lost job that may be retried.
 
-    What was begun may be what a worker died of; that of a machine which is gone is not. Nothing,
-    where nobody is left to do it.
+    UNBEGUN excludes work that had started, because it may have killed the worker. ALL applies if
+    the worker's machine was lost. NOTHING applies if no worker is left.
     """
 
     UNBEGUN = "unbegun"
@@ -67,7 +68,7 @@ class Again(Enum):
 
 
 class JobLost(Struct, frozen=True):
-    """Worker number `worker` died while it had `job`; `reason` says how."""
+    """The event that worker number `worker` died while running `job`; `reason` says how."""
 
     worker: int
     job: Any
@@ -88,10 +89,10 @@ class WorkerPool:
         *,
         preload: str = "",
     ) -> None:
-        """An empty pool; `adjust_with` gives it workers.
+        """Create an empty pool; `adjust_with` sets the number of workers.
 
-        `preload` is a module that workers need: loaded here once where they can be forked, else
-        by each while it waits for its first job.
+        `preload` names a module that workers need. It is imported once in this process if workers
+        can be forked, and otherwise by each worker while it waits for its first job.
         """
         self._cancel_flag: Any = shared(c_bool)
         self._target = target
@@ -110,13 +111,13 @@ class WorkerPool:
 
     @property
     def free(self) -> int:
-        """How many more jobs could start at once."""
+        """The number of additional jobs that could start immediately."""
         working = sum(worker.job is not None for worker in self._workers if not worker.retiring)
         return max(0, self.size - working - len(self._queue))
 
     @property
     def process_ids(self) -> list[int]:
-        """The ids of the living worker processes."""
+        """The process IDs of the running workers."""
         return [worker.process.pid or 0 for worker in self._workers]
 
     def adjust_with(self, new_size: int) -> None:
@@ -124,19 +125,22 @@ class WorkerPool:
         if self.size >= new_size and self.size - new_size <= MAX_IDLE_WORKERS:
             return
         self.size = new_size
-        self._fit()
+        self._resize_workers()
         self.heartbeat()
 
     def warm_up(self, count: int) -> None:
-        """Start `count` workers before there are jobs; those too many for `adjust_with` retire."""
+        """Start `count` workers before there are jobs; `adjust_with` may retire
+        the surplus later.
+        """
         self.size = max(self.size, count)
         for _ in range(count - len(self._workers)):
             self._start()
 
     def start_ahead(self, jobs: int) -> None:
-        """Let there be workers for as many jobs as there are cores, and start them if that forks.
+        """Size the pool for `jobs`, up to one worker per core, and start the workers now if they
+        can fork.
 
-        That has to be before there are threads.
+        Call this before any thread is started.
         """
         count = min(jobs, cores())
         if processes.can_fork():
@@ -150,11 +154,11 @@ class WorkerPool:
             self._cancel_flag.value = False
         self._queue.append(job)
         self.heartbeat()
-        self._fit()
+        self._resize_workers()
         self._dispatch()
 
     def heartbeat(self) -> None:
-        """Count this moment as active."""
+        """Reset the pool's idle timer."""
         self._last_active = self._clock()
 
     def check_active(self, idle_threshold: float) -> None:
@@ -167,26 +171,27 @@ class WorkerPool:
 
     @property
     def queued(self) -> tuple[Any, ...]:
-        """The jobs that have not begun."""
+        """The jobs that have not started."""
         return tuple(self._queue)
 
     def cancel(self) -> None:
-        """Tell running jobs to stop soon, and forget the queued ones."""
+        """Ask running jobs to stop soon, and discard the queued jobs."""
         self._queue.clear()
         self._cancel_flag.value = True
 
     def wait(
         self, timeout: float | None = None, also: Sequence[Connection] = ()
     ) -> list[PoolEvent]:
-        """What has happened, once something has or `timeout` seconds have passed.
+        """Wait up to `timeout` seconds for a message from a worker, and return the resulting
+        events.
 
-        That something can be read from one of `also` ends it, too.
-        Raises WorkerDiedError when workers end again and again before they are ready.
+        Also return when a connection in `also` becomes readable. Raise WorkerDiedError if workers
+        repeatedly exit before they are ready.
         """
         events: list[PoolEvent] = []
         left = math.inf if timeout is None else timeout
         while True:
-            step = min(left, _LOOK_SECONDS)
+            step = min(left, _POLL_SECONDS)
             left -= step
             if self._wait(step, events, also) or left <= 0:
                 return events
@@ -194,7 +199,9 @@ class WorkerPool:
     def _wait(
         self, timeout: float, events: list[PoolEvent], also: Sequence[Connection] = ()
     ) -> bool:
-        """Wait and read, look after the workers; whether anything came of one, or of `also`."""
+        """Poll once, append to `events` and check the workers; return whether anything was
+        readable.
+        """
         sources = {worker.connection: worker for worker in self._workers}
         readable = wait([*sources, *also], timeout)
         for connection in readable:
@@ -202,25 +209,25 @@ class WorkerPool:
                 self._read_all(sources[connection], events)
         for worker in self._workers:
             worker.kill_if_stuck(is_stopping=bool(self._cancel_flag.value))
-        self._fit()
+        self._resize_workers()
         self._dispatch()
         return bool(readable)
 
     def dismiss(self) -> None:
-        """Tell idle workers to end, and do not wait for that: `close` is all that may follow."""
+        """Ask idle workers to exit, without waiting; only `close` may be called afterwards."""
         for worker in self._workers:
             if worker.is_idle:
                 worker.stop()
 
     def close(self) -> None:
-        """End all workers: idle ones at once, running jobs are waited for."""
+        """Stop all workers: idle ones immediately, the others after their running jobs finish."""
         self.dismiss()
-        # None is started in the place of one that ends.
+        # Keep workers that exit from being replaced.
         self.size = 0
         while any(not worker.is_idle for worker in self._workers):
             self._queue.clear()
             with contextlib.suppress(WorkerDiedError):
-                self._wait(_LOOK_SECONDS, [])
+                self._wait(_POLL_SECONDS, [])
         self.dismiss()
         for worker in self._workers:
             worker.reap()
@@ -234,8 +241,8 @@ class WorkerPool:
             worker.reap()
         self._workers.clear()
 
-    def _fit(self) -> None:
-        """Bring the number of workers to `size`: start some, or let some retire."""
+    def _resize_workers(self) -> None:
+        """Start or retire workers to bring their number toward `size`."""
         active = [worker for worker in self._workers if not worker.retiring]
         idle_first = sorted(active, key=lambda worker: worker.job is not None)
         for worker in idle_first[: max(0, len(active) - self.size)]:
@@ -266,18 +273,18 @@ class WorkerPool:
                 worker.give(self._queue.popleft())
 
     def _read_all(self, worker: Worker, events: list[PoolEvent]) -> None:
-        """Take what a worker has told by now, or the first of very much."""
-        for _ in range(_MOST_AT_A_TIME):
+        """Read a worker's pending messages, up to a limit per call."""
+        for _ in range(_MAX_MESSAGES_PER_READ):
             self._read(worker, events)
             if worker not in self._workers or not worker.connection.poll():
                 return
 
     def _read(self, worker: Worker, events: list[PoolEvent]) -> None:
-        """Take one message of a worker, or notice its end."""
+        """Read one message from a worker, or handle its exit."""
         try:
             kind, payload = worker.connection.recv()
         except (EOFError, OSError):
-            self._bury(worker, events)
+            self._handle_worker_exit(worker, events)
             return
         if kind == READY:
             worker.ready = True
@@ -291,15 +298,15 @@ class WorkerPool:
             self.heartbeat()
             events.append(JobDone(worker.number, worker.ending.popleft()))
 
-    def _bury(self, worker: Worker, events: list[PoolEvent]) -> None:
+    def _handle_worker_exit(self, worker: Worker, events: list[PoolEvent]) -> None:
         worker.reap()
         self._workers.remove(worker)
         if not worker.ready:
             self._failed_starts += 1
             if self._failed_starts >= _STARTS_BEFORE_GIVING_UP:
                 raise WorkerDiedError(
-                    f"worker processes end before they start ({worker.death}); "
-                    "is there memory left?"
+                    "cannot start worker processes: they repeatedly exit during startup "
+                    f"({worker.death}); check that the machine has free memory"
                 )
             if worker.job is not None:
                 self._queue.appendleft(worker.job)
@@ -309,7 +316,7 @@ class WorkerPool:
 
 @contextlib.contextmanager
 def started_pool(count: int, target: WorkerTarget, preload: str) -> Iterator[WorkerPool]:
-    """A pool of `count` workers that start now; none is left at the end of the block."""
+    """Start a pool of `count` workers, and stop all of them at the end of the block."""
     pool = WorkerPool(target, preload=preload)
     try:
         pool.warm_up(count)

@@ -1,10 +1,10 @@
-"""Starting worker processes: quickly, and so that they end with their parent and not before.
+"""Starts worker processes quickly, and ties their lifetime to the parent's.
 
-A process is forked while its parent has but one thread: it then finds all modules loaded, and
-starts in milliseconds. Behind threads (RocksDB's, a progress display's) a fork could inherit a
-lock that is never released; there it is spawned, which takes it a fresh interpreter.
+While the parent has a single thread, a process is forked: it inherits the loaded modules and starts
+in milliseconds. With more threads (RocksDB's, or a progress display's), a fork could inherit a lock
+that is never released, so the process is spawned with a new interpreter.
 
-Ctrl-C and a terminal's hanging up, which reach all processes of a terminal, are the parent's.
+Ctrl-C and a hangup reach all processes of a terminal, but only the parent handles them.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ from bkctl.process.shortage import (
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
-# EX_OSERR and EX_TEMPFAIL of sysexits.h: nothing else here ends with them.
+# EX_OSERR and EX_TEMPFAIL from sysexits.h, which bkctl uses for nothing else.
 _NO_MEMORY, _NO_THREAD = 71, 75
-_WANTS: dict[int | None, MemoryError | NoThreadError] = {
+_SHORTAGES: dict[int | None, MemoryError | NoThreadError] = {
     _NO_MEMORY: MemoryError(),
     _NO_THREAD: NoThreadError(),
 }
-# 127 is glibc's, where a new thread's own data finds no room.
+# glibc exits with 127 if it cannot allocate thread-local data for a new thread.
 _ABORTS = (-signal.SIGABRT, 127)
 _CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV})
 # More than RocksDB starts for a store.
 _MANY_THREADS = 32
 
-_life: tuple[int, int] | None = None
-"""The pipe that forked processes watch: all its writing ends are gone when this process is."""
+_lifeline: tuple[int, int] | None = None
+"""The pipe that forked processes watch: its last write end closes when this process exits."""
 
 
 def can_fork() -> bool:
-    """Whether this process has a single thread, those of libraries counted."""
+    """Return whether this process has a single thread, including the threads of libraries."""
     try:
         return len(os.listdir("/proc/self/task")) == 1
     except OSError:  # no /proc
@@ -57,24 +57,24 @@ def can_fork() -> bool:
 
 
 def start_shielded(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
-    """Start a process with signals blocked, so that it cannot die of one before it is ready.
+    """Start a daemon process with signals blocked, so that none can kill it before it is ready.
 
-    Nor can a signal's error leave a process behind that is half started, and known to nobody.
-    `target` is a module-level function that calls `begin` first thing. The process is a daemon.
+    This also keeps a signal's exception from leaving a half-started, untracked process. `target`
+    must be a module-level function that calls `begin` first.
     """
-    global _life
-    # Anew for each: between two starts, threads may have come.
+    global _lifeline
+    # Check each time, because threads may have started since the last call.
     if can_fork():
         context: Any = multiprocessing.get_context("fork")
-        # What is loaded is not looked through for garbage in each process again.
+        # Keep each child's garbage collector from scanning the inherited objects.
         gc.freeze()
-        _life = _life or os.pipe()
+        _lifeline = _lifeline or os.pipe()
     else:
         context = multiprocessing.get_context("spawn")
-        # Its own start, which the first process brings about, would unblock the signals again.
+        # Start the tracker now; if the first process started it, it would unblock the signals.
         resource_tracker.ensure_running()
-    whole = (target, *args)
-    process: BaseProcess = context.Process(target=_run, args=whole, name=name, daemon=True)
+    run_args = (target, *args)
+    process: BaseProcess = context.Process(target=_run, args=run_args, name=name, daemon=True)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SHIELDED)
     try:
         process.start()
@@ -87,20 +87,22 @@ def _run(target: Callable[..., None], *args: Any) -> None:
     try:
         target(*args)
     except Exception as e:
-        _end_if_starved(e)
+        _exit_on_shortage(e)
         raise
 
 
-def _end_if_starved(error: BaseException | None) -> None:
-    """End the process for want of memory: its rest would fail, too, and in many lines."""
-    if error is not None and (want := starved(error)) is not None:
-        os._exit(_NO_THREAD if isinstance(want, NoThreadError) else _NO_MEMORY)
+def _exit_on_shortage(error: BaseException | None) -> None:
+    """Exit immediately if `error` is a memory or thread shortage; cleanup would
+    only fail noisily.
+    """
+    if error is not None and (shortage := starved(error)) is not None:
+        os._exit(_NO_THREAD if isinstance(shortage, NoThreadError) else _NO_MEMORY)
 
 
 def begin() -> None:
-    """In a started process: leave what a terminal sends to the parent, and end when that does.
+    """Initialize a child process: ignore terminal signals, and exit when the parent exits.
 
-    SIGTERM ends it from here on, without a word.
+    From here on, SIGTERM terminates the process silently.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -110,7 +112,9 @@ def begin() -> None:
     if is_memory_limited():
         _abort_with_threads()
     threading.excepthook = _end_with_thread
-    watch = threading.Thread(target=_end_with, args=(_parent(),), name="parent-watch", daemon=True)
+    watch = threading.Thread(
+        target=_exit_with_parent, args=(_parent_sentinel(),), name="parent-watch", daemon=True
+    )
     try:
         watch.start()
     except RuntimeError:  # "can't start new thread"
@@ -118,9 +122,9 @@ def begin() -> None:
 
 
 def _silence_libraries() -> None:
-    """Let what libraries write on stderr as they crash go nowhere; Python's own errors still come.
+    """Discard the stderr output of native libraries, but keep Python's.
 
-    How a process ended is told by its parent, in one line.
+    The parent reports a crash in one line instead.
     """
     try:
         if sys.stderr.fileno() != _STDERR:
@@ -128,22 +132,22 @@ def _silence_libraries() -> None:
         stderr = os.dup(_STDERR)
         null = os.open(os.devnull, os.O_WRONLY)
     except (OSError, ValueError, AttributeError):
-        return  # closed, or none at all
+        return  # stderr is closed or missing
     sys.stderr = os.fdopen(stderr, "w", buffering=1, errors="backslashreplace")
     os.dup2(null, _STDERR)
     os.close(null)
 
 
 def _end_with_thread(args: threading.ExceptHookArgs) -> None:
-    """Others of the process may wait for what the thread was to do."""
-    _end_if_starved(args.exc_value)
+    """Exit if a thread dies of a resource shortage, because other threads may be waiting for it."""
+    _exit_on_shortage(args.exc_value)
     threading.__excepthook__(args)
 
 
 def _abort_with_threads() -> None:
-    """Abort if a thread dies at its start, as for want of memory: who started it waits for ever.
+    """Abort the process if a thread dies while starting, because its creator would wait forever.
 
-    Python tells that to a hook, in a thread that may lack the memory to run any of Python's code.
+    Python reports this through a hook, in a thread that may have no memory to run Python code.
     """
     abort = ctypes.CDLL(None).abort
     abort.argtypes = [ctypes.py_object]
@@ -151,9 +155,9 @@ def _abort_with_threads() -> None:
 
 
 class ProcessExit(NamedTuple):
-    """How a process ended, in words for a message; `is_crash`: a library made it, on what it read.
+    """A description of how a process exited; `is_crash` means a library crashed on its input.
 
-    A library that aborts where memory or threads are scarce proves nothing of what it read.
+    An abort while memory or threads are scarce does not count, as it says nothing about the input.
     """
 
     how: str
@@ -161,32 +165,32 @@ class ProcessExit(NamedTuple):
 
 
 def ending_of(exitcode: int | None) -> ProcessExit:
-    """How a process ended that has `exitcode`, as Python gives it."""
-    if exitcode in _WANTS:
-        return ProcessExit(what_failed(_WANTS[exitcode]), is_crash=False)
+    """Describe how a process exited, from its `multiprocessing` exit code."""
+    if exitcode in _SHORTAGES:
+        return ProcessExit(what_failed(_SHORTAGES[exitcode]), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:
         how = f"exit code {exitcode}"
     else:
         how = f"killed by {known.get(-exitcode, -exitcode)}"
-    if exitcode in _ABORTS and (want := _scarce()) is not None:
-        return ProcessExit(f"{how}, maybe as {what_failed(want)}", is_crash=False)
+    if exitcode in _ABORTS and (shortage := _likely_shortage()) is not None:
+        return ProcessExit(f"{how}, possibly because {what_failed(shortage)}", is_crash=False)
     if exitcode == -signal.SIGKILL:
         how += ", out of memory or killed by hand"
     return ProcessExit(how, is_crash=-(exitcode or 0) in _CRASHES)
 
 
-def _scarce() -> MemoryError | NoThreadError | None:
+def _likely_shortage() -> MemoryError | NoThreadError | None:
     if is_memory_limited():
         return MemoryError()
     return None if can_start_threads(_MANY_THREADS) else NoThreadError()
 
 
 def end_all() -> None:
-    """End all processes that were started and are left, and multiprocessing's own helper.
+    """Kill all remaining child processes, and stop multiprocessing's resource tracker.
 
-    Left are those that a signal met between their start and the note of it. Whoever looks at the
-    processes of a finished command then finds none. The helper starts again at need.
+    A child can remain if a signal arrived between starting and recording it. This ensures that a
+    finished command leaves no processes. The tracker restarts on demand.
     """
     for process in multiprocessing.active_children():
         process.kill()
@@ -196,20 +200,20 @@ def end_all() -> None:
         stop()
 
 
-def _parent() -> int:
-    """What becomes readable when the parent is gone."""
-    global _life
-    if _life is None:
+def _parent_sentinel() -> int:
+    """Return a descriptor that becomes readable when the parent process exits."""
+    global _lifeline
+    if _lifeline is None:
         parent = multiprocessing.parent_process()
-        assert parent is not None  # that of `begin`'s caller
+        assert parent is not None  # `begin` is only called in child processes
         return parent.sentinel
-    # A forked process has inherited its siblings' sentinels, which therefore tell nothing.
-    sentinel, writing_end = _life
+    # The usual sentinel is useless after a fork, because siblings inherit its write end.
+    sentinel, writing_end = _lifeline
     os.close(writing_end)
-    _life = None
+    _lifeline = None
     return sentinel
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     wait([parent])
     os._exit(1)

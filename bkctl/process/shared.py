@@ -1,10 +1,10 @@
-"""Memory that a worker process shares with its parent, and the heartbeats that lie there.
+"""Keeps a worker's heartbeats in memory that it shares with its parent.
 
-They outlive the worker and cost it no message:
+The values outlive the worker, and updating them needs no message:
 
-    beats     counts how often the worker's main thread came by between two steps of its work
-    waits     how many waits that have a deadline of their own it is in (a storage's retries, say)
-    at_hand   what it is about to give to RocksDB: a store or a file, for the message if it dies
+    beats     the number of heartbeats from the worker's main thread
+    waits     the number of active waits that have their own deadline (such as storage retries)
+    at_hand   the store or file being passed to RocksDB, for the error message if the worker dies
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ _kept: list[Any] = []
 
 
 def shared(kind: Any) -> Any:
-    """Zeroed memory of a ctypes type, shared with the processes that get it at their start.
+    """Allocate a zeroed value of a ctypes type in memory that can be shared with new child
+    processes.
 
-    It stays until this process ends. A signal that raised while `multiprocessing` frees memory
-    would leave its books in disorder, and a traceback on stderr.
+    It is never freed: if a signal raised an exception while `multiprocessing` frees memory, its
+    bookkeeping would be corrupted and a traceback printed.
     """
     value = RawValue(kind)
     _kept.append(value)
@@ -41,7 +42,7 @@ class _Shared(ctypes.Structure):
 
 
 class Heartbeats:
-    """One worker's heartbeats, made by its parent and given to it at its start."""
+    """One worker's heartbeat state, created by the parent and passed to the worker at startup."""
 
     def __init__(self) -> None:
         self._shared: Any = shared(_Shared)
@@ -49,31 +50,31 @@ class Heartbeats:
 
     @property
     def beats(self) -> int:
-        """How often the worker came by."""
+        """The number of heartbeats so far."""
         return int(self._shared.beats)
 
     @property
     def is_waiting(self) -> bool:
-        """Whether it is in a wait that has a deadline of its own."""
+        """Whether the worker is in a wait that has its own deadline."""
         return bool(self._shared.waits)
 
     @property
     def at_hand(self) -> str:
-        """What it had in hand last; empty if it never said."""
+        """The store or file that the worker last reported reading; empty if it reported none."""
         return bytes(self._shared.at_hand).decode("utf-8", "ignore")
 
     def own(self) -> None:
-        """From now on the calling thread gives them."""
+        """Make the calling thread the only one that can send heartbeats."""
         self._owner = threading.get_ident()
 
     def beat(self) -> None:
-        """Count, if their thread asks."""
+        """Count a heartbeat, if called from the owning thread."""
         if threading.get_ident() == self._owner:
             self._shared.beats += 1
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Within the block the worker waits, if their thread asks."""
+        """Mark the worker as waiting during the block, if called from the owning thread."""
         if threading.get_ident() != self._owner:
             yield
             return
@@ -85,5 +86,5 @@ class Heartbeats:
             self._shared.beats += 1
 
     def note(self, text: str) -> None:
-        """Say what is in hand; what does not fit is cut off."""
+        """Record the store or file that the worker is reading, truncated to fit."""
         self._shared.at_hand = text.encode("utf-8", "replace").replace(b"\0", b"")[:_NOTE_BYTES]

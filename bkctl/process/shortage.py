@@ -1,6 +1,6 @@
-"""Says what the machine lacks where the system, or Python, says only that something failed.
+"""Turns operating system and Python errors into messages that name the exhausted resource.
 
-Space on a disk, open files, memory, processes: each is named, with the limit where there is one.
+It covers disk space, open files, memory and processes, and includes the limit if there is one.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ LACKING = frozenset(
         errno.EAGAIN,
     }
 )
-"""The system's errors that say so."""
+"""The errno values that indicate an exhausted resource."""
 
 _DENIED = (errno.EACCES, errno.EPERM)
-# What zstd, Python's locks, the system's loader and numpy say in errors of their own.
+# How zstd, Python's locks, the dynamic loader and NumPy report that memory ran out.
 _OUT_OF_MEMORY = (
     "not enough memory",
     "can't allocate lock",
@@ -43,52 +43,61 @@ class NoThreadError(OSError):
 
 
 def starved(error: BaseException) -> MemoryError | NoThreadError | None:
-    """The want of memory, or of threads, that a library makes an error of its own of; else None."""
+    """Return the memory or thread shortage that an exception indicates, or None."""
     if isinstance(error, (MemoryError, NoThreadError)):
         return error
     if isinstance(error, OSError):
         return MemoryError() if error.errno == errno.ENOMEM else None
-    says = str(error)
-    if "can't start new thread" in says:
+    message = str(error)
+    if "can't start new thread" in message:
         return NoThreadError()
-    return MemoryError() if any(each in says for each in _OUT_OF_MEMORY) else None
+    return MemoryError() if any(each in message for each in _OUT_OF_MEMORY) else None
 
 
 def what_failed(error: OSError | MemoryError | RecursionError) -> str:
-    """In words for one line: what is lacking and what to do, or else what the system says."""
+    """Describe an error in one line: the exhausted resource and a remedy, or
+    the system's message.
+    """
     if not isinstance(error, OSError):
-        return f"there is not enough memory{_memory_limit()}; give it more, or fewer --jobs"
+        return (
+            f"there is not enough memory{_memory_limit()}; make more memory available, or "
+            "reduce --jobs"
+        )
     number = error.errno or 0
     if number in LACKING:
         where = f"{error.filename}: " if error.filename else ""
-        return f"{where}{_lack(number)}"
+        return f"{where}{_describe_shortage(number)}"
     return f"{error.filename}: {error.strerror}" if error.filename else str(error)
 
 
 def reason_of(error: OSError) -> str:
-    """Why a call failed, without the file: for a line that names it already."""
-    return _lack(error.errno) if error.errno in LACKING else error.strerror or str(error)
+    """Return the cause of an OSError without the file name, for messages that already name the
+    file.
+    """
+    return (
+        _describe_shortage(error.errno) if error.errno in LACKING else error.strerror or str(error)
+    )
 
 
 def advice_on(error: OSError) -> str:
-    """What to look at where a file could not be written; empty where `reason_of` says it."""
-    return "" if error.errno in LACKING else "; check the permissions there"
+    """Return the remedy to append to a write error, or "" if `reason_of` already includes one."""
+    return "" if error.errno in LACKING else "; check the file and directory permissions"
 
 
 def unreadable(path: object, error: OSError) -> str:
-    """That a store's file cannot be read, why, and what to do."""
+    """Return the error message for an unreadable store file, with the cause and a remedy."""
     advice = "; run bkctl as the user that TiKV runs as" if error.errno in _DENIED else ""
     return f"{path}: cannot be read ({reason_of(error)}){advice}"
 
 
 def lack_in(text: str) -> str:
-    """What is lacking, by a library's message that quotes the system's; else empty."""
+    """Describe the exhausted resource that a library's error text mentions, or return ""."""
     found = (number for number in LACKING - {errno.EAGAIN} if os.strerror(number) in text)
-    return next(map(_lack, found), "")
+    return next(map(_describe_shortage, found), "")
 
 
 def can_start_threads(count: int) -> bool:
-    """Whether so many more threads can be had at once: it starts them, and lets them end."""
+    """Test whether `count` more threads can run at once, by starting and stopping them."""
     gate = threading.Event()
     threads = [threading.Thread(target=gate.wait, daemon=True) for _ in range(count)]
     started = []
@@ -106,41 +115,43 @@ def can_start_threads(count: int) -> bool:
 
 
 def is_memory_limited() -> bool:
-    """Whether this process may have so much memory only (ulimit -v, ulimit -d)."""
+    """Return whether this process has a memory limit (ulimit -v or ulimit -d)."""
     return bool(_memory_limit())
 
 
-def _lack(number: int | None) -> str:
+def _describe_shortage(number: int | None) -> str:
     if number == errno.ENOSPC:
-        return "No space left on device: make some, or choose another place"
+        return "No space left on device: free some disk space, or choose another location"
     if number == errno.EDQUOT:
-        return "Disk quota exceeded: make some space, or choose another place"
+        return "Disk quota exceeded: free some disk space, or choose another location"
     if number == errno.EFBIG:
-        return "the file would be larger than files may be there (ulimit -f)"
+        return "the file would exceed the maximum file size (ulimit -f, or the file system's limit)"
     if number == errno.EMFILE:
-        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return f"Too many open files: a process may have {most} (ulimit -n); raise the limit"
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return f"Too many open files: the limit per process is {limit} (ulimit -n); raise the limit"
     if number == errno.ENFILE:
         return "Too many open files in system (fs.file-max); raise the limit"
     if number == errno.EAGAIN:
         return (
-            "no more processes or threads can be started (ulimit -u, pids.max, or memory"
-            f"{_memory_limit()}); give it more, or fewer --jobs"
+            "no more processes or threads can be started (ulimit -u, pids.max, or "
+            f"memory{_memory_limit()}); raise the limit, or reduce --jobs"
         )
-    return f"there is not enough memory{_memory_limit()}; give it more, or fewer --jobs"
+    return (
+        f"there is not enough memory{_memory_limit()}; make more memory available, or reduce --jobs"
+    )
 
 
 def _memory_limit() -> str:
     for option, kind in (("v", resource.RLIMIT_AS), ("d", resource.RLIMIT_DATA)):
         with contextlib.suppress(OSError, ValueError):
-            most, _ = resource.getrlimit(kind)
-            if most != resource.RLIM_INFINITY:
-                return f" (ulimit -{option} is {most >> 20} MiB)"
+            limit, _ = resource.getrlimit(kind)
+            if limit != resource.RLIM_INFINITY:
+                return f" (ulimit -{option} is {limit >> 20} MiB)"
     return ""
 
 
 def cores() -> int:
-    """The cores that this process may use."""
+    """Return the number of CPU cores that this process may use."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0)) or 1
     return os.cpu_count() or 1

@@ -1,4 +1,4 @@
-"""Threads that do with fewer of them where no more can be started."""
+"""Provides a thread pool that continues with fewer threads if no more can be started."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from bkctl.process.shortage import NoThreadError
 
 
 class Threads(ThreadPoolExecutor):
-    """A thread pool; `submit` raises NoThreadError only where it has no thread at all."""
+    """A thread pool whose `submit` raises NoThreadError only if not even one thread can start."""
 
     def _adjust_thread_count(self) -> None:
         try:
             super()._adjust_thread_count()
         except RuntimeError:
-            # "can't start new thread": what was submitted waits for those that there are.
+            # "can't start new thread": the task waits for one of the existing threads.
             if not self._threads:
                 raise NoThreadError from None

@@ -1,11 +1,11 @@
-"""One worker process of a pool: its parent's handle of it, and what it does itself.
+"""Implements one worker process of a pool: the parent's handle and the worker's main loop.
 
-Messages to it are jobs, each in a tuple of its own, and None to end. Its own messages are
+The parent sends jobs, each wrapped in a tuple, and None to stop the worker. The worker sends:
 
-    ready, None     it is loaded, and can be given a job
-    event, what     what the job's target emits
-    free, None      the target has returned; a rest of the job may be left
-    done, None      the oldest job of which a rest was left is all done
+    ready, None     the worker has started and can accept a job
+    event, value    a value that the job's target emitted
+    free, None      the target has returned; background work of the job may remain
+    done, None      the oldest job has finished, including its background work
 """
 
 from __future__ import annotations
@@ -25,31 +25,33 @@ from bkctl.process.shared import Heartbeats
 
 READY, EVENT, FREE, DONE = "ready", "event", "free", "done"
 
-# So long a worker that is to end is waited for.
+# How long to wait for a worker to exit.
 _ENDING_SECONDS = 10.0
 
 
 class Rest(Protocol):
-    """What is left of a job while the worker may be at the next one."""
+    """The background work of a job, which continues while the worker starts the next job."""
 
     def fileno(self) -> int:
-        """What becomes readable when there may be something new to tell."""
+        """Return a descriptor that becomes readable when there may be new events to report."""
 
     def tell(self) -> bool:
-        """Tell what is new; whether that was all."""
+        """Emit any new events, and return whether the background work is finished."""
 
 
 class WorkerTarget(Protocol):
-    """What runs in a worker: a module-level function (it is sent by name)."""
+    """The function that runs a job in a worker; it must be module-level, as it
+    is pickled by name.
+    """
 
     def __call__(
         self, job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]
     ) -> Rest | None:
-        """Run `job`; what it raises is a crash of the worker, so it reports its own errors."""
+        """Run `job` and report its errors through `emit`; an exception crashes the worker."""
 
 
 class Worker:
-    """A worker as its parent sees it; `job` is the one it runs, None while it is free."""
+    """The parent's handle for a worker process; `job` is its current job, or None if it is free."""
 
     def __init__(
         self,
@@ -68,28 +70,28 @@ class Worker:
             f"bkctl-worker-{number}",
         )
         self.watchdog = Watchdog(self.heartbeat, clock)
-        # Why it was killed, if it was killed here.
+        # The reason, if the parent killed the worker.
         self.killed_for = ""
         theirs.close()
         self.ready = False
         self.retiring = False
         self.used = False
         self.job: Any = None
-        # Jobs of which only a rest is left, oldest first.
+        # Jobs that have only background work left, oldest first.
         self.ending: deque[Any] = deque()
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has nothing to do."""
+        """Whether the worker has neither a current job nor background work."""
         return self.job is None and not self.ending
 
     @property
     def jobs(self) -> list[Any]:
-        """All that it has in work, oldest first."""
+        """All unfinished jobs of the worker, oldest first."""
         return [*self.ending, *([] if self.job is None else [self.job])]
 
     def stop(self) -> None:
-        """Make an idle worker end: by asking, unless it has nothing to put in order yet."""
+        """Ask an idle worker to exit, or kill it if it never ran a job and so needs no cleanup."""
         if not self.used:
             self.process.kill()
             return
@@ -97,36 +99,38 @@ class Worker:
             self.connection.send(None)
 
     def give(self, job: Any) -> None:
-        """Let it begin a job; that it died meanwhile is noticed, with its job, when it is read."""
+        """Send a job to the worker; if the worker has died, the next read
+        reports the job as lost.
+        """
         self.job, self.used = job, True
         self.watchdog.begin()
         with contextlib.suppress(OSError):
             self.connection.send((job,))
 
     def kill_if_stuck(self, *, is_stopping: bool) -> None:
-        """Kill it if it has something to do and shows no sign of life."""
+        """Kill the worker if it is busy or starting and its heartbeats have stopped."""
         if self.is_idle and self.ready:
             self.watchdog.begin()
         elif not self.killed_for and self.watchdog.is_stuck(is_stopping=is_stopping):
             self.killed_for = (
-                f"it gave no sign of life for {self.watchdog.silence:.0f} s and was killed; "
-                "it hung in a library or on a disk: is there memory left?"
+                f"the worker sent no heartbeat for {self.watchdog.silence:.0f} s and was killed; "
+                "it hung in a library or on a disk, so check free memory and the disks"
             )
             self.process.kill()
 
     @property
     def death(self) -> str:
-        """How its process ended, and what it had in hand then."""
-        told = self.killed_for or processes.ending_of(self.process.exitcode).how
+        """A description of how the process exited and what it was reading at the time."""
+        how = self.killed_for or processes.ending_of(self.process.exitcode).how
         at_hand = self.heartbeat.at_hand
-        return f"{told} (it had {at_hand} in hand)" if at_hand else told
+        return f"{how} (while reading {at_hand})" if at_hand else how
 
     def reap(self) -> None:
-        """Wait for its end, though not for ever."""
+        """Wait a limited time for the process to exit, kill it if necessary, and close its pipe."""
         self.process.join(_ENDING_SECONDS)
         if self.process.exitcode is None:
             self.process.kill()
-            # It may still not end: a disk that does not answer holds a process back even then.
+            # Even a killed process does not exit while it is blocked on an unresponsive disk.
             self.process.join(_ENDING_SECONDS)
         self.connection.close()
 

@@ -1,1 +1,1 @@
-"""Region maps, and the plan of backup ranges made from them."""
+"""Loads Region maps, and plans the backup ranges from them."""

@@ -1,9 +1,9 @@
-"""Holds a plan against what the store itself says of its regions, as TiKV does at each request.
+"""Checks a backup plan against the store's own Region records, as TiKV does for each request.
 
-A region map is what PD last heard. A store that has, meanwhile or after all, another region there,
-an older or newer one, or none with its data, must not be read for it. The kinds are those of TiKV's
-errors; which one comes when is its `check_region_epoch`'s and its peers' rule: for reading, the
-epoch's version counts.
+A Region map is only as current as the last heartbeats that PD received. A range must not be read
+from a store that has a different Region there, an older or newer epoch, or no replica with data.
+The error kinds are TiKV's, and follow the rules of its `check_region_epoch` and its peers: for
+reads, only the epoch's version is compared.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from bkctl.regions.region import Region
 REGION_NOT_FOUND, EPOCH_NOT_MATCH, NOT_LEADER = "region_not_found", "epoch_not_match", "not_leader"
 
 _STATES = {
-    PeerState.APPLYING: "is applying a snapshot, and its data is not whole",
-    PeerState.UNAVAILABLE: "is unavailable, and waits for its data",
+    PeerState.APPLYING: "is applying a snapshot, so its data is incomplete",
+    PeerState.UNAVAILABLE: "is unavailable and is waiting for its data",
 }
 
 
 class Mismatch(Struct, frozen=True):
-    """A range that the store is not to be read for; `kind` is one of `bkctl.errors.KINDS`."""
+    """A range that must not be read from the store; `kind` is one of `bkctl.errors.KINDS`."""
 
     backup_range: BackupRange
     kind: str
@@ -36,14 +36,14 @@ class Mismatch(Struct, frozen=True):
 def find_mismatches(
     ranges: Sequence[BackupRange], records: Iterable[tuple[bytes, bytes]], store_id: int | None
 ) -> list[Mismatch]:
-    """What of a plan made from PD's map the store's own records contradict, in key order.
+    """Return the planned ranges whose Region contradicts the store's own records, in key order.
 
-    `records` are (key, value) of the store's `raft` family. Nothing is told of a store that has
-    no record of any region. `store_id` None is not known.
+    `records` are the key-value pairs of the store's `raft` column family. A store without any
+    Region record has no mismatches. `store_id` is None if it is unknown.
     """
-    waiting: dict[int, list[BackupRange]] = {}
+    unchecked: dict[int, list[BackupRange]] = {}
     for brange in ranges:
-        waiting.setdefault(brange.region.id, []).append(brange)
+        unchecked.setdefault(brange.region.id, []).append(brange)
     found: list[Mismatch] = []
     has_records = False
     for key, value in records:
@@ -51,47 +51,53 @@ def find_mismatches(
         if region_id is None:
             continue
         has_records = True
-        told = waiting.pop(region_id, None)
-        if told is not None and (what := contradiction(told[0].region, value, store_id)):
-            found += (Mismatch(brange, *what) for brange in told)
+        planned = unchecked.pop(region_id, None)
+        if planned is not None and (problem := contradiction(planned[0].region, value, store_id)):
+            found += (Mismatch(brange, *problem) for brange in planned)
     if has_records:
-        message = "this store has no such region; fetch the region map again from PD"
-        for missing in waiting.values():
+        message = "this store has no such Region; fetch the Region map again from PD"
+        for missing in unchecked.values():
             found += (Mismatch(brange, REGION_NOT_FOUND, message) for brange in missing)
     return sorted(found, key=lambda mismatch: mismatch.backup_range.start_key)
 
 
-def contradiction(told: Region, value: bytes, store_id: int | None) -> tuple[str, str] | None:
-    """What a store's record, `value`, contradicts of a region that it is to be read for.
+def contradiction(expected: Region, value: bytes, store_id: int | None) -> tuple[str, str] | None:
+    """Compare a Region from the Region map with the store's record of it, `value`.
 
-    The error's kind and message; None where it contradicts nothing.
+    Return the error kind and message if the Region must not be read from this store, else None.
     """
     try:
-        state, own = parse_region_record(told.id, value)
+        state, own = parse_region_record(expected.id, value)
     except CorruptionError as e:
         return CorruptionError.kind, str(e)
-    advice = "fetch the region map again from PD"
+    advice = "fetch the Region map again from PD"
     if state is PeerState.TOMBSTONE:
-        return REGION_NOT_FOUND, f"this store has removed its replica; {advice}"
-    if own.epoch.version != told.epoch.version:
+        return REGION_NOT_FOUND, f"this store has removed its replica of the Region; {advice}"
+    if own.epoch.version != expected.epoch.version:
         return EPOCH_NOT_MATCH, (
-            f"the region map has epoch {told.epoch}, this store epoch {own.epoch}; {advice}"
+            f"the Region map has epoch {expected.epoch}, but this store has epoch {own.epoch}; "
+            f"{advice}"
         )
-    if (own.start_key, own.end_key) != (told.start_key, told.end_key):
-        return EPOCH_NOT_MATCH, f"the region map has other bounds than this store; {advice}"
+    if (own.start_key, own.end_key) != (expected.start_key, expected.end_key):
+        return (
+            EPOCH_NOT_MATCH,
+            f"the Region's key range differs between the Region map and this store; {advice}",
+        )
     if state in _STATES:
-        return NOT_LEADER, f"the replica here {_STATES[state]}; back up the leader's store"
+        return NOT_LEADER, f"this store's replica {_STATES[state]}; back up the leader's store"
     peer = None if store_id is None else own.peer_on(store_id)
     if store_id is not None and own.peers and (peer is None or peer.role == "Learner"):
         what = "no replica" if peer is None else "only a learner"
-        return NOT_LEADER, f"this store has {what} of the region, no leader; {advice}"
+        return NOT_LEADER, f"this store is not the leader: it has {what} of the Region; {advice}"
     if peer is not None and peer.is_witness:
-        return NOT_LEADER, f"the replica here is a witness, which holds no data; {advice}"
+        return NOT_LEADER, f"this store's replica is a witness, which holds no data; {advice}"
     return None
 
 
 def learners(ranges: Iterable[BackupRange], store_id: int | None) -> list[int]:
-    """The regions among a plan's of which the store has a learner: it may lag behind."""
+    """Return the IDs of the planned Regions whose replica on the store is a
+    learner, which may lag.
+    """
     if store_id is None:
         return []
     found: dict[int, None] = {}

@@ -1,4 +1,4 @@
-"""Python's garbage collector, kept from looking through a million regions over and over."""
+"""Keeps Python's garbage collector from repeatedly scanning a million Region objects."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def collector_paused() -> Iterator[None]:
-    """Within the block nothing is searched for circles, and what it made is not afterwards either.
+    """Disable cyclic garbage collection in the block, and exempt existing objects from it
+    afterwards.
 
-    For blocks that make many values without circles: a search costs what there is, and comes again
-    with each quarter that is added.
+    Use it for blocks that create many objects without reference cycles: a full collection scans all
+    objects, and runs again each time their number grows by a quarter.
     """
     if not gc.isenabled():
         yield

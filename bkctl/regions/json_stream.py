@@ -1,12 +1,12 @@
-"""Reads one JSON document value by value, however long it is: a value and a piece are in memory.
+"""Parses a JSON document of any length incrementally, with one value and one chunk in memory.
 
-Elements of a list that are alike go many at a time to a faster reader, as text. Where to cut is
-guessed, and the reader is the proof: what it reads as a list are whole elements, as all before them
-are.
+Similar list elements are passed in batches, as text, to a faster parser. The end of a batch is
+guessed, and the parser confirms the guess: if the text parses as a list, it consists of complete
+elements, because all elements before it were complete.
 
-Python's own decoder reads the values, so what is JSON and what is not is as elsewhere. It is told
-apart from a value that only goes on in the next piece by where it stops: at the end of what is
-there, or in a text that has no end yet.
+Python's own decoder parses single values, so the accepted syntax is the same as elsewhere. A value
+that merely continues in the next chunk is distinguished from invalid JSON by where the decoder
+stops: at the end of the buffer, or inside an unterminated string.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from typing import TypeVar
 
 from bkctl.errors import RegionMapError
 
-# A value longer than this is none of a region map; what is no JSON is told apart within it.
+# No value in a Region map is longer than this; invalid JSON is detected within this length.
 MAX_VALUE = 16 << 20
-_PIECE = 1 << 18
-# A decoder needs as many bytes to tell UTF-8, UTF-16 and UTF-32 apart.
+_CHUNK = 1 << 18
+# The number of bytes needed to distinguish UTF-8, UTF-16 and UTF-32.
 _ENCODING_BYTES = 4
-# No word or number that is cut off is refused farther from the end than this.
+# The error for a truncated literal or number is at most this far from the end of the buffer.
 _LONGEST_WORD = 16
-# So many lines of other text may stand above a document.
+# The maximum number of lines of other text before the document.
 _LINES_AROUND = 1000
-# So much text at a time goes to a faster reader.
-_PORTION = 1 << 16
+# The number of characters passed to the faster parser at a time.
+_BATCH_CHARS = 1 << 16
 _OPEN_TEXT = "Unterminated string"
 _SPACES = " \t\n\r"
 _SPACE = re.compile(f"[{_SPACES}]*")
@@ -39,9 +39,9 @@ _Element = TypeVar("_Element")
 
 
 class JsonStream:
-    """The values of a document, in its order; RegionMapError, naming `source`, for what is none.
+    """A reader that returns the values of a JSON document in order.
 
-    `advice` ends each error.
+    Invalid JSON raises RegionMapError, whose message starts with `source` and ends with `advice`.
     """
 
     def __init__(self, pieces: Iterable[bytes], source: str, advice: str) -> None:
@@ -51,12 +51,12 @@ class JsonStream:
         self._buffer, self._at, self._ended = "", 0, False
         self._lines_before, self._columns_before = 0, 0
         self._careful_to = 0
-        self._scan = json.JSONDecoder(parse_constant=self._no_number).raw_decode
+        self._scan = json.JSONDecoder(parse_constant=self._reject_constant).raw_decode
 
     def skip_to(self, beginning: re.Pattern[str]) -> None:
-        """Pass over lines above the document, which begins behind what matches a line's beginning.
+        """Skip leading lines of other text, up to the end of the first match of `beginning`.
 
-        Where none does, the document begins at once, whatever it is.
+        The pattern is tried at the start of each line. If no line matches, nothing is skipped.
         """
         self.peek()
         at = self._at
@@ -68,7 +68,7 @@ class JsonStream:
                 return
 
     def peek(self) -> str:
-        """The next character that is no space; empty at the end."""
+        """Return the next non-whitespace character, or "" at the end of the input."""
         if (found := self._buffer[self._at : self._at + 1]) and found not in _SPACES:
             return found
         while True:
@@ -80,7 +80,7 @@ class JsonStream:
                 return ""
 
     def value(self) -> object:
-        """The next value, whole."""
+        """Parse and return the next complete value."""
         self.peek()
         while True:
             try:
@@ -88,30 +88,32 @@ class JsonStream:
             except json.JSONDecodeError as e:
                 is_cut = e.msg.startswith(_OPEN_TEXT) or e.pos + _LONGEST_WORD > len(self._buffer)
                 if not is_cut or not self._more():
-                    raise self._no_json(e.msg, e.pos) from None
+                    raise self._syntax_error(e.msg, e.pos) from None
             except RecursionError:
-                raise self._error("nested far deeper than a region map") from None
+                raise self._error("the JSON is nested too deeply to be a Region map") from None
             except ValueError:
-                raise self._error("a number in it is far too long") from None
+                raise self._error("a number in the JSON is far too long") from None
             else:
-                # A number may go on in the next piece.
+                # A number may continue in the next chunk.
                 if end < len(self._buffer) or not self._more():
                     self._at = end
                     return value
 
     def members(self) -> Iterator[str]:
-        """The names in an object, which is next; the value of each is for the caller to read."""
+        """Yield the member names of the next object; the caller must read each member's value."""
         self._take("{", "Expecting value")
         if self.peek() == "}":
             self._at += 1
             return
         while True:
             if self.peek() != '"':
-                raise self._no_json("Expecting property name enclosed in double quotes", self._at)
+                raise self._syntax_error(
+                    "Expecting property name enclosed in double quotes", self._at
+                )
             name = str(self.value())
             self._take(":", "Expecting ':' delimiter")
             yield name
-            if not self._goes_on("}"):
+            if not self._has_next("}"):
                 return
 
     def elements(
@@ -120,11 +122,11 @@ class JsonStream:
         read_some: Callable[[str], list[_Element] | None],
         read_one: Callable[[object, int], _Element],
     ) -> list[_Element]:
-        """What is read of the elements of a list, which is next.
+        """Parse the next value as a list, and return its converted elements.
 
-        The first group of `some` matches elements, as many as there are, that others follow. It is
-        but a guess: `read_some` takes them as a list, and gives None if that is none, or none that
-        it can read. Then `read_one` takes each value, and its index.
+        The first group of `some` matches a batch of elements that more elements follow. The match
+        is only a guess: `read_some` receives the batch as a JSON list, and returns None if it
+        cannot parse it. In that case `read_one` is called with each value and its index.
         """
         found: list[_Element] = []
         self._take("[", "Expecting value")
@@ -134,8 +136,8 @@ class JsonStream:
         while True:
             read = None
             if self._at >= self._careful_to:
-                # What is not read fast is read one by one up to there.
-                self._careful_to = min(len(self._buffer), self._at + _PORTION)
+                # If the fast path fails, elements are parsed one by one up to this position.
+                self._careful_to = min(len(self._buffer), self._at + _BATCH_CHARS)
                 if match := some.match(self._buffer, self._at, self._careful_to):
                     self._careful_to = match.end(1)
                     read = read_some(f"[{match[1]}]")
@@ -144,34 +146,36 @@ class JsonStream:
             else:
                 found += read
                 self._at = self._careful_to
-            if not self._goes_on("]"):
+            if not self._has_next("]"):
                 return found
 
     def end(self, beginning: re.Pattern[str]) -> None:
-        """No other document follows, nor anything on the last one's line, or it is an error."""
+        """Raise RegionMapError if another document follows, or any text on this one's last line."""
         before = self._buffer[: self._at]
         if not self.peek():
             return
         is_below = "\n" in self._buffer[len(before) : self._at] or before.endswith("\n")
         is_json = self.peek() in "]},:" or beginning.match(self._buffer, self._at)
         if not is_below or is_json:
-            raise self._no_json("Extra data", self._at)
+            raise self._syntax_error("Extra data", self._at)
 
-    def _goes_on(self, closing: str) -> bool:
-        """Whether another member or element follows; takes the comma, or what closes."""
+    def _has_next(self, closing: str) -> bool:
+        """Consume a comma or the closing bracket, and return whether another item follows."""
         found = self.peek()
         if found not in {closing, ","}:
-            raise self._no_json("Expecting ',' delimiter", self._at)
+            raise self._syntax_error("Expecting ',' delimiter", self._at)
         self._at += 1
         return found == ","
 
     def _take(self, wanted: str, message: str) -> None:
         if self.peek() != wanted:
-            raise self._no_json(message, self._at)
+            raise self._syntax_error(message, self._at)
         self._at += 1
 
     def _more(self) -> bool:
-        """Read on; False at the end. What is read through already goes."""
+        """Drop the consumed text and read more into the buffer; return False at the end of the
+        input.
+        """
         if self._ended:
             return False
         gone, self._buffer = self._buffer[: self._at], self._buffer[self._at :]
@@ -179,13 +183,13 @@ class JsonStream:
         self._careful_to -= len(gone)
         self._count(gone)
         if len(self._buffer) > MAX_VALUE:
-            raise self._error(f"a value in it is longer than {MAX_VALUE >> 20} MiB")
-        texts, wanted = [self._buffer], max(_PIECE, len(self._buffer))
+            raise self._error(f"a JSON value is longer than {MAX_VALUE >> 20} MiB")
+        texts, wanted = [self._buffer], max(_CHUNK, len(self._buffer))
         while wanted > 0:
             try:
                 text = next(self._texts, "")
             except UnicodeDecodeError:
-                raise self._error("no JSON: it is not text in UTF-8") from None
+                raise self._error("invalid JSON: the content is not UTF-8 text") from None
             if not text:
                 self._ended = True
                 break
@@ -200,24 +204,24 @@ class JsonStream:
         after = len(text) - text.rfind("\n") - 1
         self._columns_before = after if lines else self._columns_before + len(text)
 
-    def _no_json(self, message: str, position: int) -> RegionMapError:
+    def _syntax_error(self, message: str, position: int) -> RegionMapError:
         self._count(self._buffer[:position])
         line, column = self._lines_before + 1, self._columns_before + 1
-        return self._error(f"no JSON at line {line} column {column} ({message})")
+        return self._error(f"invalid JSON at line {line} column {column} ({message})")
 
-    def _no_number(self, name: str) -> object:
-        raise self._error(f"{name} is no number that JSON knows")
+    def _reject_constant(self, name: str) -> object:
+        raise self._error(f"{name} is not a valid JSON number")
 
     def _error(self, what: str) -> RegionMapError:
         return RegionMapError(f"{self._source}: {what}; {self._advice}")
 
 
 def _decoded(pieces: Iterable[bytes]) -> Iterator[str]:
-    """The text of bytes in whichever encoding they begin, piece by piece, none of them empty."""
+    """Detect the encoding from the first bytes, and yield the decoded text in non-empty chunks."""
     head, rest = b"", iter(pieces)
     while len(head) < _ENCODING_BYTES and (piece := next(rest, b"")):
         head += piece
-    # As `json.loads` has it: half of a surrogate pair is refused where it matters.
+    # As in `json.loads`, a lone surrogate passes here; it is rejected later if it matters.
     decoder = codecs.getincrementaldecoder(json.detect_encoding(head))("surrogatepass")
     for piece in chain([head], rest):
         if text := decoder.decode(piece):

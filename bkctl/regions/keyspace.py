@@ -1,8 +1,8 @@
-"""Keyspaces of API V2: which keys are of one.
+"""Computes the key range of an API V2 keyspace.
 
     key    mode (r raw, x transactional) | keyspace id (3, BE) | user key
 
-The stores themselves know no names, only ids. Source: TiKV's api_version/src/api_v2.rs.
+Stores know keyspaces only by ID, not by name. Source: TiKV's api_version/src/api_v2.rs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ MAX_KEYSPACE_ID = (1 << 24) - 1
 def keyspace_window(
     keyspace: int, start: bytes, end: bytes, *, is_raw: bool
 ) -> tuple[bytes, bytes]:
-    """The raw user keys of a keyspace, from its own `start` to its `end`; empty is no bound."""
+    """Return the raw key range for [start, end) within a keyspace; an empty key means unbounded."""
     prefix = (b"r" if is_raw else b"x") + keyspace.to_bytes(3, "big")
-    behind = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
-    return prefix + start, prefix + end if end else behind
+    next_prefix = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
+    return prefix + start, prefix + end if end else next_prefix

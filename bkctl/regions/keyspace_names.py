@@ -1,4 +1,4 @@
-"""The names of keyspaces, which PD alone knows.
+"""Looks up keyspaces by name in PD, the only component that knows the names.
 
     GET <pd>/pd/api/v2/keyspaces/<name>
     {"id": 4242, "name": "orders", "state": "ENABLED", ...}
@@ -20,28 +20,29 @@ _NAME = re.compile(r"[-A-Za-z0-9_]{1,64}")
 
 
 def fetch_keyspace_id(urls: str, name: str, tls: Tls | None = None) -> int:
-    """Ask PD for the id of a keyspace; `urls` are one or more, separated by commas.
+    """Fetch the ID of the keyspace `name` from PD.
 
-    They are tried in turn. Raises UsageError, which says what each of them answered.
+    `urls` is a comma-separated list of PD addresses, which are tried in order. Raise UsageError
+    with each server's error if all fail.
     """
     if _NAME.fullmatch(name) is None:
         raise UsageError(
-            f"--keyspace {name!a} is neither an id from 0 to {MAX_KEYSPACE_ID} nor a name, which "
-            "has letters, digits, - and _ only"
+            f"invalid --keyspace {name!a}: expected an ID from 0 to {MAX_KEYSPACE_ID}, or a name "
+            "that consists of letters, digits, - and _"
         )
 
     def read(document: object) -> int:
         fields = document if isinstance(document, dict) else {}
         number = fields.get("id")
         if not isinstance(number, int) or isinstance(number, bool):
-            raise ValueError("the answer holds no id of a keyspace; is this PD?")
+            raise ValueError("the response contains no keyspace ID; is this PD?")
         if not 0 <= number <= MAX_KEYSPACE_ID:
-            raise ValueError(f"the answer holds the id {number}, which no keyspace has")
+            raise ValueError(f"the response contains the invalid keyspace ID {number}")
         if fields.get("name", name) != name:
-            raise ValueError("the answer is about another keyspace")
+            raise ValueError("the response describes a different keyspace")
         return number
 
     try:
         return ask_pd(urls, _PATH + name, read, tls)
     except UsageError as e:
-        raise UsageError(f"--keyspace {name}: {e}, or give the keyspace's id") from None
+        raise UsageError(f"--keyspace {name}: {e}, or specify the keyspace by its ID") from None

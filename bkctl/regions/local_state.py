@@ -1,10 +1,9 @@
-"""The regions a store holds, by its own records: RegionLocalState in the `raft` family.
+"""Reads a store's own Region records: RegionLocalState in the `raft` column family.
 
     key    01 03 | region id (8, BE) | 01
     value  protobuf RegionLocalState (bkctl/codec/proto/raft_serverpb.proto)
 
-Source: kvproto, TiKV's components/keys. A store knows its own regions; it does not record who
-leads them.
+Source: kvproto, TiKV's components/keys. A store records its own Regions, but not their leaders.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _KEY_SIZE = len(_KEY_PREFIX) + _ID_SIZE + len(_KEY_SUFFIX)
 
 
 class PeerState(IntEnum):
-    """What a store is doing with its peer of a region (raft_serverpb.PeerState)."""
+    """The state of a store's peer of a Region (raft_serverpb.PeerState)."""
 
     NORMAL = 0
     APPLYING = 1
@@ -38,36 +37,38 @@ class PeerState(IntEnum):
 
 _WITHOUT_DATA = {
     PeerState.TOMBSTONE: "tombstone",
-    PeerState.APPLYING: "applying a snapshot: its data is not whole on this store",
+    PeerState.APPLYING: "applying a snapshot: its data is incomplete on this store",
     PeerState.UNAVAILABLE: "unavailable: waits for its data",
 }
 
 
 class LocalRegions(Struct, frozen=True):
-    """The regions whose data a store holds, and those it has a record of but no data for."""
+    """The Regions whose data a store holds, and the Regions that it has a record of but no data
+    for.
+    """
 
     regions: list[Region]
     skipped: list[Skipped]
 
 
 def region_state_key(region_id: int) -> bytes:
-    """The key of a region's RegionLocalState in the `raft` family."""
+    """Return the key of a Region's RegionLocalState in the `raft` column family."""
     return _KEY_PREFIX + region_id.to_bytes(_ID_SIZE, "big") + _KEY_SUFFIX
 
 
 def parse_region_state_key(key: bytes) -> int | None:
-    """The region id in the key of a RegionLocalState; None for any other key."""
+    """Return the Region ID in a RegionLocalState key, or None for any other key."""
     if len(key) != _KEY_SIZE or not (key.startswith(_KEY_PREFIX) and key.endswith(_KEY_SUFFIX)):
         return None
     return int.from_bytes(key[len(_KEY_PREFIX) : -len(_KEY_SUFFIX)], "big")
 
 
 def load_regions(records: Iterable[tuple[bytes, bytes]], store_id: int | None) -> LocalRegions:
-    """The regions in the records (key, value) of a store's `raft` family; other keys are ignored.
+    """Parse the Regions in the key-value pairs of a store's `raft` column family.
 
-    Skipped are tombstones, regions without their whole data (a snapshot under way), and, where
-    `store_id` is given, those in which this store is a witness. Leaders are not known. Raises
-    CorruptionError naming the region whose record is damaged.
+    Other keys are ignored. Tombstones, Regions with incomplete data (such as one that is applying a
+    snapshot) and, if `store_id` is specified, witness replicas are listed as skipped. Leaders are
+    unknown. Raise CorruptionError, naming the Region, for a corrupt record.
     """
     regions: list[Region] = []
     skipped: list[Skipped] = []
@@ -88,40 +89,43 @@ def load_regions(records: Iterable[tuple[bytes, bytes]], store_id: int | None) -
 
 
 def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region]:
-    """Read the record of a region; CorruptionError, naming it, for one that is damaged."""
+    """Parse a Region's record; raise CorruptionError, naming the Region, if it is corrupt."""
     try:
         state, region = parse_region_local_state(value)
         if region.id != region_id:
-            raise CorruptionError(f"it is of region {region.id}")
+            raise CorruptionError(f"the record describes Region {region.id} instead")
     except CorruptionError as e:
         raise damaged_record(region_id, e) from None
     return state, region
 
 
 def damaged_record(region_id: int, error: CorruptionError) -> CorruptionError:
-    """What is wrong with a store's record of a region, in words that name it."""
+    """Return a CorruptionError that adds the Region ID and the record's key to `error`."""
     key = region_state_key(region_id).hex().upper()
     return CorruptionError(
-        f"the store's record of region {region_id} (raft family, key {key}) is damaged: {error}"
+        f"the store's record of Region {region_id} (raft column family, key {key}) is corrupt: "
+        f"{error}"
     )
 
 
 def parse_region_local_state(value: bytes) -> tuple[PeerState, Region]:
-    """Read a RegionLocalState; CorruptionError for anything cut, contradictory or unknown."""
+    """Parse a RegionLocalState; raise CorruptionError for truncated,
+    inconsistent or unknown data.
+    """
     record = parse(raft_serverpb_pb2.RegionLocalState, value)
     if not record.HasField("region"):
-        raise CorruptionError("no region in it")
+        raise CorruptionError("the RegionLocalState record contains no Region")
     region = _read_region(record.region)
     try:
         return PeerState(record.state), region
     except ValueError:
-        raise CorruptionError(f"unknown state {record.state}") from None
+        raise CorruptionError(f"the Region record has the unknown state {record.state}") from None
 
 
 def encode_region_local_state(state: PeerState, region: Region) -> bytes:
-    """The RegionLocalState of a region as TiKV writes it: without a leader and sizes."""
+    """Serialize a Region's RegionLocalState as TiKV does, without the leader and size estimates."""
     record = raft_serverpb_pb2.RegionLocalState()
-    # An enum's value as a number is what its field takes, which the stubs do not say.
+    # The field accepts the enum's number, although the type stubs do not allow it.
     record.state = state.value  # type: ignore[assignment]
     record.region.id = region.id
     record.region.start_key = region.start_key
@@ -137,9 +141,9 @@ def encode_region_local_state(state: PeerState, region: Region) -> bytes:
 
 def _read_region(message: metapb_pb2.Region) -> Region:
     if message.id == 0:
-        raise CorruptionError("its region has no id")
+        raise CorruptionError("the Region in the record has no ID")
     if message.end_key and message.start_key >= message.end_key:
-        raise CorruptionError("end_key is not after start_key")
+        raise CorruptionError("the Region's end_key is not after start_key")
     epoch = RegionEpoch(message.region_epoch.conf_ver, message.region_epoch.version)
     peers = tuple(_read_peer(peer) for peer in message.peers)
     return Region(message.id, message.start_key, message.end_key, epoch, peers)
@@ -147,5 +151,7 @@ def _read_region(message: metapb_pb2.Region) -> Region:
 
 def _read_peer(message: metapb_pb2.Peer) -> Peer:
     if message.role >= len(ROLES):
-        raise CorruptionError(f"unknown role {message.role} of peer {message.id}")
+        raise CorruptionError(
+            f"peer {message.id} of the Region has the unknown role {message.role}"
+        )
     return Peer(message.id, message.store_id, ROLES[message.role], message.is_witness)

@@ -1,4 +1,4 @@
-"""Region maps as PD prints them: `pd-ctl region` and `/pd/api/v1/regions`.
+"""Parses and writes Region maps in PD's JSON format: `pd-ctl region` and `/pd/api/v1/regions`.
 
     {"count": n, "regions": [region…]}       or a bare list, or regions one after the other
     region   id · start_key · end_key (hex of the encoded key) · epoch · peers · leader ·
@@ -6,10 +6,10 @@
     epoch    conf_ver · version
     peer     id · store_id · role_name or role (number) · is_witness
 
-What people save with it is passed over: lines above and below, as a prompt, a log or `curl -i`
-leave them. `tikv-ctl raft region` has the same in other words. id, both keys and epoch must be
-there. PD prints a leader without ids where it knows none. A map is read region by region: a million
-of them are some 500 MB of text, which is never in memory.
+Lines before and after the JSON are ignored, such as a prompt, log lines or the headers of `curl
+-i`. The output of `tikv-ctl raft region`, which has other field names, is accepted too. The ID,
+both keys and the epoch are required. PD prints a leader without IDs if the leader is unknown. A map
+is parsed Region by Region, because a million Regions are about 500 MB of text.
 """
 
 from __future__ import annotations
@@ -28,33 +28,38 @@ from bkctl.regions.collector import collector_paused
 from bkctl.regions.json_stream import JsonStream
 from bkctl.regions.region import ROLES, Peer, Peers, Region, RegionEpoch
 
-# Some 500 bytes a region, three times that where it is indented.
+# A Region takes about 500 bytes, or three times that if the JSON is indented.
 _MAX_BYTES = 1 << 32
-_ADVICE = "fetch the map again from PD (pd-ctl region)"
+_ADVICE = "fetch the Region map again from PD (pd-ctl region)"
 _NUMBERS = {"id", "store_id", "conf_ver", "version", "approximate_size", "approximate_keys"}
 _DIGITS = re.compile("[0-9]{1,19}")
-# What stands before it on its line, a prompt say; a log's lines begin with a bracket, too.
+# Matches a prompt before the JSON on its line. Log lines also start with a bracket, and must not
+# match.
 _BEGINNING = re.compile(r"[ \t\ufeff»>]*(?=\{|\[[ \t]*(?:\{|\]|\r?\n|$))")
-# Up to the last end of a region that another one follows: no other object has keys of its own.
+# Matches up to the last end of a Region that another Region follows; only Regions have a start_key
+# or end_key.
 _REGIONS = re.compile(r'(.*\})\s*,(?=\s*\{[^{}]*"(?:start|end)_key")', re.DOTALL)
 
 
 def load(path: Path) -> list[Region]:
-    """Read a file of PD's JSON; RegionMapError if it cannot be read or is malformed."""
+    """Load the Regions from a file of PD's JSON; raise RegionMapError if it is unreadable or
+    malformed.
+    """
     try:
         return _read(read_pieces(path, _MAX_BYTES, waits=True), str(path))
     except (OSError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) and e.strerror else str(e)
         raise RegionMapError(
-            f"cannot read region map {path}: {reason}; --region-map takes a file, pd, store or none"
+            f"cannot read the Region map {path}: {reason}; --region-map accepts a file path, "
+            "'pd', 'store' or 'none'"
         ) from None
 
 
 def parse(text: bytes | str, source: str) -> list[Region]:
-    """The regions in PD's JSON, in its order and with its duplicates; `source` is for messages.
+    """Return the Regions in PD's JSON, in the original order and including duplicates.
 
-    Raises RegionMapError naming the source, the region (its id, or its index from 0 where it has
-    none) and the field.
+    Raise RegionMapError, naming `source`, the Region (by ID, or by index from 0 if it has no ID)
+    and the invalid field.
     """
     return _read([text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text], source)
 
@@ -74,7 +79,7 @@ def _regions(stream: JsonStream, source: str) -> list[Region]:
     regions = None
     others: dict[str, object] = {}
     for name in stream.members():
-        # Of members with one name the last counts, as everywhere in JSON.
+        # If a member name is repeated, the last one wins, as in other JSON parsers.
         if name == "regions":
             regions = _region_list(stream, source)
         else:
@@ -83,9 +88,9 @@ def _regions(stream: JsonStream, source: str) -> list[Region]:
         return regions
     reader = RegionReader(source)
     if isinstance(infos := others.get("region_infos"), dict):
-        return [reader.one(_told_by_tikv(info), n) for n, info in enumerate(infos.values())]
+        return [reader.one(_from_tikv_ctl(info), n) for n, info in enumerate(infos.values())]
     if "start_key" not in others:
-        raise RegionMapError(f'{source}: no "regions" in it; {_ADVICE}')
+        raise RegionMapError(f'{source}: the JSON has no "regions" field; {_ADVICE}')
     regions = [reader.one(others, 0)]
     while stream.peek() == "{":  # as `jq -c '.regions[]'` prints them
         regions.append(reader.one(stream.value(), len(regions)))
@@ -93,7 +98,7 @@ def _regions(stream: JsonStream, source: str) -> list[Region]:
 
 
 def _with_numbers(value: object) -> object:
-    """A document with ids and counts as numbers, where some tool made texts of them."""
+    """Return a JSON value in which IDs and counts that a tool quoted are converted to integers."""
     if isinstance(value, list):
         return [_with_numbers(each) for each in value]
     if not isinstance(value, dict):
@@ -106,8 +111,8 @@ def _with_numbers(value: object) -> object:
     }
 
 
-def _told_by_tikv(info: object) -> object:
-    """What tikv-ctl says of a region, as PD would."""
+def _from_tikv_ctl(info: object) -> object:
+    """Convert a Region from tikv-ctl's JSON format to PD's; return other values unchanged."""
     try:
         region = info["region_local_state"]["region"]  # type: ignore[index]
         return {**region, "epoch": region["region_epoch"]}
@@ -117,13 +122,17 @@ def _told_by_tikv(info: object) -> object:
 
 def _region_list(stream: JsonStream, source: str) -> list[Region]:
     if stream.peek() != "[":
-        raise RegionMapError(f"{source}: regions: {_shown(stream.value())} is no list; {_ADVICE}")
+        raise RegionMapError(
+            f"{source}: regions: {_describe_value(stream.value())} is not a list; {_ADVICE}"
+        )
     reader = RegionReader(source)
     return stream.elements(_REGIONS, reader.many, reader.one)
 
 
 def dump(regions: Iterable[Region]) -> str:
-    """PD's JSON of regions, one a line, keys as upper-case hex; `parse` gives the same regions."""
+    """Format Regions as PD's JSON, one per line with upper-case hex keys; the
+    inverse of `parse`.
+    """
     lines = [json.dumps(_as_json(region), separators=(",", ":")) for region in regions]
     return f'{{"count":{len(lines)},"regions":[\n' + ",\n".join(lines) + "\n]}\n"
 
@@ -157,7 +166,7 @@ def _peer_as_json(peer: Peer) -> dict[str, object]:
     return document
 
 
-# PD has ids from 1 on, and no number that 63 bits do not hold.
+# PD's IDs start at 1, and all of its numbers fit in 63 bits.
 _Id = Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Role = Literal[0, 1, 2, 3, "Voter", "Learner", "IncomingVoter", "DemotingVoter"]
@@ -174,9 +183,9 @@ class _Peer(msgspec.Struct, gc=False):
     is_learner: bool | None = None
 
     def flags(self) -> int:
-        """The role and whether it is a witness, as `Peers.ENTRY` has them."""
+        """Return the role and the witness bit, packed as in `Peers.ENTRY`."""
         role = self.role if self.role_name is None else self.role_name
-        # PD before roles: a flag on learners only.
+        # Older PD versions have no roles, only a learner flag.
         flags = bool(self.is_learner) if role is None else _FLAGS[role]
         return flags | Peers.WITNESS if self.is_witness else flags
 
@@ -203,11 +212,10 @@ class _Entry(msgspec.Struct, gc=False):
 
 
 class RegionReader:
-    """Makes regions of their JSON; `source` is for messages.
+    """A converter from JSON to Regions; `source` names the input in error messages.
 
-    msgspec makes values of it and checks their types in a third of the time that Python takes for
-    the JSON alone. What regions have in common is made once: epochs, and keys where one ends and
-    the next begins.
+    msgspec decodes and type-checks the values in a third of the time that Python needs for the JSON
+    alone. Equal epochs, and the boundary key of adjacent Regions, share one object.
     """
 
     def __init__(self, source: str) -> None:
@@ -217,27 +225,29 @@ class RegionReader:
         self._last_key = b""
 
     def many(self, text: str) -> list[Region] | None:
-        """The regions of a JSON list; None if that is none, or `one` has to say what is wrong."""
+        """Parse a JSON list of Regions; return None on any error, which `one` then explains."""
         try:
             return list(self._regions(self._decode(text)))
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return None
 
     def one(self, value: object, index: int) -> Region:
-        """The region of a JSON value, the `index`-th of its list; RegionMapError."""
+        """Convert the JSON value at `index` of its list to a Region, or raise RegionMapError."""
         try:
             return next(self._regions([msgspec.convert(_with_numbers(value), _Entry)]))
         except msgspec.ValidationError as e:
-            problem = _explained(str(e), value)
+            problem = _explain_validation_error(str(e), value)
         except ValueError as e:
             problem = str(e)
         region_id = value.get("id") if isinstance(value, dict) else None
         is_known = isinstance(region_id, int) and not problem.startswith("id:")
-        where = f"region {_shown(region_id)}" if is_known else f"region at index {index}"
+        where = f"region {_describe_value(region_id)}" if is_known else f"region at index {index}"
         raise RegionMapError(f"{self._source}: {where}: {problem}; {_ADVICE}")
 
     def _regions(self, entries: list[_Entry]) -> Iterator[Region]:
-        """Raises ValueError that names the field."""
+        """Yield a Region for each entry; raise ValueError, naming the field,
+        for an invalid entry.
+        """
         pack, key, epoch_of = Peers.ENTRY.pack, self._key, self._epoch
         for entry in entries:
             leader = entry.leader
@@ -266,10 +276,10 @@ class RegionReader:
             key = bytes.fromhex(text)
         except ValueError:
             key = b""
-        # It lets spaces pass.
+        # `bytes.fromhex` accepts spaces, so check the length too.
         if 2 * len(key) != len(text):
-            raise ValueError(f"{field}: {_shown(text)} is no hexadecimal text")
-        # In a map in order, regions begin where the ones before them end.
+            raise ValueError(f"{field}: {_describe_value(text)} is not a hexadecimal string")
+        # In a sorted map, each Region starts where the previous one ends.
         if key == self._last_key:
             return self._last_key
         self._last_key = key
@@ -283,11 +293,17 @@ class RegionReader:
         return epoch
 
 
-_KINDS = {"int": "integer", "str": "text", "bool": "boolean", "array": "list", "object": "object"}
+_KINDS = {
+    "int": "an integer",
+    "str": "a string",
+    "bool": "a boolean",
+    "array": "a list",
+    "object": "an object",
+}
 
 
-def _explained(error: str, value: object) -> str:
-    """What msgspec has against a JSON value: the field, what it is, and what it is to be."""
+def _explain_validation_error(error: str, value: object) -> str:
+    """Reword a msgspec validation error to name the field, its value and the expected type."""
     what, _, path = error.partition(" - at `$")
     path = path.strip(".`")
     if missing := re.search("required field `(.*)`", what):
@@ -295,12 +311,12 @@ def _explained(error: str, value: object) -> str:
     for step in re.findall(r"\w+", path):
         value = value[int(step)] if isinstance(value, list) else value[step]  # type: ignore[index]
     wanted = re.match(r"Expected `(\w+).*?`( [<>]= \d+)?", what)
-    kind = _KINDS[wanted[1]] + (wanted[2] or "") if wanted else f"role ({', '.join(ROLES)})"
-    return f"{path}: {_shown(value)} is no {kind}".removeprefix(": ")
+    kind = _KINDS[wanted[1]] + (wanted[2] or "") if wanted else f"a role ({', '.join(ROLES)})"
+    return f"{path}: {_describe_value(value)} is not {kind}".removeprefix(": ")
 
 
-def _shown(value: object) -> str:
-    """A JSON value for a message: short, on one line, printable everywhere."""
+def _describe_value(value: object) -> str:
+    """Format a JSON value for a message, as one short line of ASCII."""
     if isinstance(value, dict):
         return "an object"
     if isinstance(value, list):

@@ -1,10 +1,10 @@
-"""The region map of a cluster, from PD's HTTP API, a piece at a time.
+"""Fetches a cluster's Region map from PD's HTTP API, page by page.
 
     GET <pd>/pd/api/v1/regions/key?key=<encoded key, percent-encoded>&limit=<n>
-    {"count": n, "regions": [region…]}       as `bkctl.regions.pd` has them, in key order
+    {"count": n, "regions": [region…]}       as in `bkctl.regions.pd`, in key order
 
-The pieces are not of one moment: where regions change meanwhile they overlap, or leave gaps, as any
-listing of PD does. Source: PD's `ScanRegions` handler.
+The pages are not a consistent snapshot: if Regions change during the listing, they overlap or leave
+gaps, as in any listing from PD. Source: PD's `ScanRegions` handler.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ _MAX_REGIONS = 1 << 24
 
 
 def fetch_regions(urls: str, tls: Tls | None = None) -> list[Region]:
-    """Ask PD for all regions; `urls` are one or more, separated by commas, and tried in turn.
+    """Fetch all Regions from PD.
 
-    Raises UsageError, which says what each of them answered.
+    `urls` is a comma-separated list of PD addresses, which are tried in order. Raise UsageError
+    with each server's error if all fail.
     """
     regions: list[Region] = []
     key = b""
@@ -39,11 +40,13 @@ def fetch_regions(urls: str, tls: Tls | None = None) -> list[Region]:
         if end_key <= key:
             break
         key = end_key
-    raise UsageError(f"{urls}: PD's list of regions does not end; check --pd")
+    raise UsageError(
+        f"{urls}: cannot fetch the Region map: PD's list of Regions does not end; check --pd"
+    )
 
 
 def _read(document: object) -> list[Region]:
     try:
-        return pd.parse(json.dumps(document), "the answer")
+        return pd.parse(json.dumps(document), "the response")
     except RegionMapError as e:
         raise ValueError(f"{e}; is this PD?") from None

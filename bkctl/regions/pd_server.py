@@ -1,7 +1,7 @@
-"""Asks PD's HTTP API: several servers in turn, within one deadline over all.
+"""Sends requests to PD's HTTP API, trying several servers in order within one overall deadline.
 
-Whatever a server does (answer something else, cut its answer, send it a byte at a time, or none at
-all), it costs its share of the time, and the next one is asked.
+A server that misbehaves (with an unexpected, truncated, very slow or missing response) uses up at
+most its share of the time before the next server is tried.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     import requests
 
 DEADLINE_SECONDS = 20.0
-"""For the answer of any of the servers."""
+"""The overall time limit for getting a response from any of the servers."""
 
 _CONNECT_SECONDS = 3.0
 _MAX_ANSWER = 4 << 20
-_MAX_TOLD = 200
+_MAX_ERROR_TEXT = 200
 _MAX_REDIRECTS = 5
-_PIECE = 64 << 10
+_CHUNK = 64 << 10
 
 _Answer = TypeVar("_Answer")
 
@@ -41,11 +41,12 @@ def ask_pd(
     tls: Tls | None = None,
     content: bytes | None = None,
 ) -> _Answer:
-    """Ask for `path`; `urls` are one or more, separated by commas, and tried in turn.
+    """Request `path` from PD, and return the result of calling `read` on the JSON response.
 
-    `read` takes the JSON document of an answer, and raises ValueError for one that it cannot be.
-    With `content`, a JSON document, it is a POST of that. With `tls`, an address without a scheme
-    is one of HTTPS. Raises UsageError, which says what each server answered.
+    `urls` is a comma-separated list of PD addresses, which are tried in order. `read` raises
+    ValueError for an unexpected document. If `content` (JSON) is specified, it is sent by POST.
+    With `tls`, an address without a scheme uses HTTPS. Raise UsageError with each server's error if
+    all fail.
     """
     return _ask_in_turn(urls, path, lambda answer: read(_parse(answer)), tls, content)
 
@@ -60,7 +61,10 @@ def _ask_in_turn(
 ) -> _Answer:
     endpoints = [url.strip().rstrip("/") for url in urls.split(",") if url.strip()]
     if not endpoints:
-        raise UsageError(f"--pd {urls!a} names no PD; check --pd: a URL like http://10.0.0.1:2379")
+        raise UsageError(
+            f"--pd {urls!a} contains no PD address; check --pd, which takes a URL like "
+            "http://10.0.0.1:2379"
+        )
     end = time.monotonic() + DEADLINE_SECONDS
     problems = []
     for number, endpoint in enumerate(endpoints):
@@ -69,15 +73,15 @@ def _ask_in_turn(
         share = (end - time.monotonic()) / (len(endpoints) - number)
         try:
             if urlsplit(endpoint).scheme not in ("http", "https"):
-                raise ValueError("is no URL like http://10.0.0.1:2379")
-            return read(_within(share, _Question(endpoint + path, tls, content)))
+                raise ValueError("the address is not a URL like http://10.0.0.1:2379")
+            return read(_fetch_within(share, _Request(endpoint + path, tls, content)))
         except ValueError as e:
             problems.append(f"{endpoint}: {e}")
     raise UsageError(f"{'; '.join(problems)}; check --pd")
 
 
-class _Question(Struct, frozen=True):
-    """What a server is asked for; a POST if it has content."""
+class _Request(Struct, frozen=True):
+    """An HTTP request to one PD server: a POST if it has content, otherwise a GET."""
 
     url: str
     tls: Tls | None
@@ -95,17 +99,18 @@ class _Question(Struct, frozen=True):
         return dict(session.merge_environment_settings(self.url, {}, True, ca, cert))
 
 
-def _within(seconds: float, question: _Question) -> bytes:
-    """A server's answer; ValueError says why there is none."""
+def _fetch_within(seconds: float, query: _Request) -> bytes:
+    """Return the response body within `seconds`, or raise ValueError with the reason."""
     outcome: list[bytes | ValueError] = []
 
     def fetch() -> None:
         try:
-            outcome.append(_fetch(question, seconds))
+            outcome.append(_fetch(query, seconds))
         except ValueError as e:
             outcome.append(e)
 
-    # A thread of its own, as a timeout of sockets is one of each read: a byte a second meets it.
+    # Use a thread, because a socket timeout applies to each read: one byte per second would never
+    # trigger it.
     thread = threading.Thread(target=fetch, daemon=True, name="pd")
     thread.start()
     thread.join(seconds)
@@ -121,79 +126,88 @@ def _parse(answer: bytes) -> object:
     try:
         return loads(answer)
     except ValueError:
-        raise ValueError("the answer is no JSON; is this PD?") from None
+        raise ValueError("the response is not valid JSON; is this PD?") from None
 
 
-def _fetch(question: _Question, seconds: float) -> bytes:
-    """The content of an answer; ValueError for anything else."""
+def _fetch(query: _Request, seconds: float) -> bytes:
+    """Return the body of a successful response; raise ValueError for any failure."""
     import requests
     import urllib3
 
     end = time.monotonic() + seconds
     try:
         with requests.Session() as session:
-            return _content(session, question, end)
+            return _content(session, query, end)
     except (requests.RequestException, urllib3.exceptions.HTTPError, OSError, HTTPException) as e:
-        is_cut = isinstance(e, requests.ConnectionError) and not isinstance(e, requests.Timeout)
-        refused = _refused(question, min(_CONNECT_SECONDS, end - time.monotonic()), is_cut)
-        raise ValueError(refused or tls_problem(e) or _unanswered(e)) from None
+        is_disconnected = isinstance(e, requests.ConnectionError) and not isinstance(
+            e, requests.Timeout
+        )
+        refused = _diagnose_tls(
+            query, min(_CONNECT_SECONDS, end - time.monotonic()), is_disconnected
+        )
+        raise ValueError(refused or tls_problem(e) or _describe_connection_error(e)) from None
 
 
-def _unanswered(error: Exception) -> str:
-    """Why there is no answer, in the system's words if it has any."""
+def _describe_connection_error(error: Exception) -> str:
+    """Describe why a request got no response, using the operating system's
+    message if there is one.
+    """
     for each in errors_behind(error):
         if isinstance(each, ConnectionResetError):
-            return "it cuts the connection; if the cluster has TLS, write https://"
+            return (
+                "the server reset the connection; if the cluster uses TLS, start the address "
+                "with https://"
+            )
         if isinstance(each, OSError) and each.strerror:
             return f"PD does not answer ({each.strerror})"
     return f"PD does not answer ({type(error).__name__})"
 
 
-def _refused(question: _Question, seconds: float, is_cut: bool) -> str | None:
-    """What a server that cut a connection has against TLS as it is tried, if that can be had.
+def _diagnose_tls(query: _Request, seconds: float, is_disconnected: bool) -> str | None:
+    """Return the TLS problem that made a server drop the connection, or None if there is none.
 
-    The end of a connection may overtake what the server says of a client's certificate, when a
-    request is under way to it. So it is asked again without one.
+    While a request is in flight, the disconnect can arrive before the server's alert about the
+    client certificate. The handshake is therefore repeated without a request.
     """
-    if not is_cut or seconds <= 0:
+    if not is_disconnected or seconds <= 0:
         return None
-    at = urlsplit(question.url)
+    at = urlsplit(query.url)
     if at.scheme != "https" or not at.hostname:
         return None
-    return try_tls(at.hostname, at.port or 443, question.tls, seconds, "http/1.1")
+    return try_tls(at.hostname, at.port or 443, query.tls, seconds, "http/1.1")
 
 
-def _content(session: requests.Session, question: _Question, end: float) -> bytes:
-    request = question.prepared(session)
-    settings = question.settings(session)
+def _content(session: requests.Session, query: _Request, end: float) -> bytes:
+    request = query.prepared(session)
+    settings = query.settings(session)
     for _ in range(_MAX_REDIRECTS + 1):
         left = max(0.1, end - time.monotonic())
         with session.send(
             request, timeout=(min(left, _CONNECT_SECONDS), left), allow_redirects=False, **settings
         ) as answer:
             if answer.next is not None:
-                # Followed here, as requests reads the whole content of a redirect.
+                # Follow redirects here, because requests would read their entire body.
                 request = answer.next
                 continue
             content = _read(answer, end)
             if answer.status_code != 200:
-                raise ValueError(f"PD answers HTTP {answer.status_code}{_told(content)}")
+                raise ValueError(f"PD returned HTTP {answer.status_code}{_error_suffix(content)}")
             return content
-    raise ValueError(f"PD redirects more than {_MAX_REDIRECTS} times")
+    raise ValueError(f"PD redirected the request more than {_MAX_REDIRECTS} times")
 
 
 def _read(answer: requests.Response, end: float) -> bytes:
     content = bytearray()
-    for piece in answer.iter_content(_PIECE):
+    for piece in answer.iter_content(_CHUNK):
         content += piece
         if len(content) > _MAX_ANSWER:
-            raise ValueError(f"the answer has more than {_MAX_ANSWER:,} bytes; is this PD?")
+            raise ValueError(f"the response has more than {_MAX_ANSWER:,} bytes; is this PD?")
         if time.monotonic() > end:
-            raise ValueError("PD does not end its answer")
+            raise ValueError("PD did not finish its response in time")
     return bytes(content)
 
 
-def _told(content: bytes) -> str:
-    """What a server says of an error, if it is one short line."""
+def _error_suffix(content: bytes) -> str:
+    """Return ": " and the server's error text if it is one short line, otherwise ""."""
     text = content.decode("utf-8", "replace").strip().strip('"')
-    return f": {text}" if 0 < len(text) <= _MAX_TOLD and text.isprintable() else ""
+    return f": {text}" if 0 < len(text) <= _MAX_ERROR_TEXT and text.isprintable() else ""

@@ -1,7 +1,7 @@
-"""The plan of a backup: which part of which region is read, in key order.
+"""Plans a backup: which key range of which Region is read, in key order.
 
-`Progress.forward` hands the ranges out a few at a time, as TiKV's backup endpoint does; a plan is
-all of them at once, with what is left out and why.
+`RegionWalker.forward` returns the ranges in batches, as TiKV's backup endpoint does. A `Plan` holds
+all of them, along with the skipped Regions and the reasons.
 """
 
 from __future__ import annotations
@@ -24,16 +24,19 @@ _BATCH = 1024
 
 
 class BackupRange(msgspec.Struct, frozen=True, gc=False):
-    """The part [start, end) of a region that a backup reads.
+    """The key range [start, end) of one Region that a backup reads.
 
-    `start_key` and `end_key` are encoded keys as the region map has them; an empty one is no bound.
-    Made by `Progress.forward`, which has checked that they decode. With `takes_all`, an incremental
-    backup reads it in full: what it builds on does not have it. One that `is_compared` is held
-    against what that has, as timestamps do not tell what changed (`bkctl.mvcc.scan.changed_scan`).
-    `view` is the number of the store that it is read from, where there are several. `as_of` tells
-    what state of it is read where that matters (`bkctl.backup.finalize.recovery_point`,
-    `bkctl.backup.parts.state`). `content` is the hash of the raw pairs that a chain has of it
-    (`bkctl.backup.incremental.content_digests`); empty if that is not known.
+    `start_key` and `end_key` are encoded keys, as in the Region map; an empty key means unbounded.
+    `RegionWalker.forward` has checked that they can be decoded.
+
+    `takes_all` makes an incremental backup read the range in full, because the backup chain does
+    not cover it. `is_compared` makes it compare the range with the backup chain, because timestamps
+    do not show what changed (`bkctl.mvcc.scan.changed_scan`).
+
+    `view` is the index of the store to read from, if there are several. `as_of` identifies the
+    replica state that is read, where that matters (`bkctl.backup.finalize.recovery_point`,
+    `bkctl.backup.parts.state`). `content` is the hash of the range's RawKV data in the backup chain
+    (`bkctl.backup.incremental.content_digests`), or empty if unknown.
     """
 
     region: Region
@@ -48,30 +51,30 @@ class BackupRange(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def raw_start_key(self) -> bytes:
-        """The range's start as a raw user key; empty for no bound."""
+        """The range's start as a raw user key; empty if unbounded."""
         return to_raw_key(self.start_key, self.is_raw)
 
     @property
     def raw_end_key(self) -> bytes:
-        """The range's end as a raw user key; empty for no bound."""
+        """The range's end as a raw user key; empty if unbounded."""
         return to_raw_key(self.end_key, self.is_raw)
 
     @property
     def data_start_key(self) -> bytes:
-        """Where the range begins in the store's data keys."""
+        """The range's start as a data key (with the `z` prefix)."""
         return _DATA_PREFIX + self.start_key
 
     @property
     def data_end_key(self) -> bytes:
-        """Where the range ends in the store's data keys; never empty."""
+        """The range's end as a data key (with the `z` prefix); never empty."""
         return _DATA_PREFIX + self.end_key if self.end_key else _DATA_END
 
 
 class Plan(Struct, frozen=True):
-    """A backup's ranges in key order, the regions left out of its window, and the window's gaps.
+    """A backup's ranges in key order, with the skipped Regions and the gaps in its key range.
 
-    A gap is what no region of the map covers; a region that is skipped because another store
-    leads it is none. `unchanged` are ranges that need not be read.
+    A gap is a key range that no Region of the map covers; a Region that is skipped because its
+    leader is on another store is not a gap. `unchanged` are ranges that need not be read.
     """
 
     ranges: tuple[BackupRange, ...]
@@ -81,12 +84,12 @@ class Plan(Struct, frozen=True):
 
 
 class RegionWalker:
-    """Walks the regions of a window that this store is to back up, in key order.
+    """An iterator over the Regions in a key range that this store backs up, in key order.
 
-    A region counts unless its leader is on another store; where the leader is not known, it
-    counts unless it lists peers and none with data is on this store. With `store_id` None every
-    region counts. `start_key` and `end_key` are raw user keys, an empty one being no bound;
-    UsageError if they hold nothing between them.
+    A Region is included unless its leader is on another store. If the leader is unknown, it is
+    included unless it lists peers and this store has none with data. If `store_id` is None, all
+    Regions are included. `start_key` and `end_key` are raw user keys, and an empty key means
+    unbounded. An empty range raises UsageError.
     """
 
     def __init__(
@@ -112,13 +115,14 @@ class RegionWalker:
 
     @property
     def finished(self) -> bool:
-        """Whether all ranges have been handed out."""
+        """Whether all ranges have been returned."""
         return self._finished
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """The next ranges, at most `limit` (1 or more) of them; none when there are no more.
+        """Return up to `limit` (at least 1) further ranges, or an empty list at the end.
 
-        Raises RegionMapError for a region whose keys are not those of the mode.
+        Raise RegionMapError if a Region's keys are not encoded as the mode (RawKV or transactional)
+        requires.
         """
         if self._finished:
             return []
@@ -137,8 +141,8 @@ class RegionWalker:
         return ranges
 
     def _clip(self, region: Region) -> BackupRange:
-        """The part of a region that lies in what is left of the window."""
-        # Where the region before ends is checked, and mostly where this one begins.
+        """Return the intersection of a Region with the remaining key range."""
+        # The previous Region's end key is already checked, and is usually this Region's start key.
         _check_keys(region, self._is_raw, self._checked_end)
         self._checked_end = region.end_key
         start_key = max(self._next_start, region.start_key)
@@ -150,28 +154,28 @@ class RegionWalker:
 def make_plan(
     store_id: int | None, start_key: bytes, end_key: bytes, region_map: RegionMap, is_raw: bool
 ) -> Plan:
-    """Plan the backup of a window of raw user keys; parameters as for `RegionWalker`.
+    """Plan the backup of a range of raw user keys; the parameters are those of `RegionWalker`.
 
-    Raises UsageError for a window that holds nothing, and RegionMapError if a region in the
-    window has keys that are not those of the mode: a backup of this plan meets neither.
+    Raise UsageError for an empty range, and RegionMapError if a Region in the range has wrongly
+    encoded keys, so that neither error can occur during the backup.
     """
-    progress = RegionWalker(store_id, start_key, end_key, region_map, is_raw)
+    walker = RegionWalker(store_id, start_key, end_key, region_map, is_raw)
     first, end = _to_encoded_key(start_key, is_raw), _to_encoded_key(end_key, is_raw)
     ranges: list[BackupRange] = []
     with collector_paused():
-        while not progress.finished:
-            ranges += progress.forward(_BATCH)
-        skipped = _left_out(region_map, first, end, store_id, is_raw)
+        while not walker.finished:
+            ranges += walker.forward(_BATCH)
+        skipped = _skipped_regions(region_map, first, end, store_id, is_raw)
         return Plan(tuple(ranges), tuple(skipped), tuple(region_map.gaps(first, end)))
 
 
-def _left_out(
+def _skipped_regions(
     region_map: RegionMap, first: bytes, end: bytes, store_id: int | None, is_raw: bool
 ) -> list[Skipped]:
-    """The regions of a window that are not read, in key order."""
+    """Return the Regions in an encoded key range that are not read, in key order."""
     skipped: list[tuple[bytes, Skipped]] = []
     checked: bytes | None = None
-    # Without a store, none is another's.
+    # Without a store ID, no Region is skipped for belonging to another store.
     for region in () if store_id is None else region_map.within(first, end):
         reason = _reason_to_skip(region, store_id)
         if reason is not None:
@@ -191,7 +195,7 @@ def _left_out(
 def with_raw_keys(
     ranges: Iterable[BackupRange],
 ) -> Iterator[tuple[BackupRange, bytes, bytes]]:
-    """Ranges, each with its raw start and end key; a key that two share is decoded once."""
+    """Yield each range with its raw start and end key, decoding shared boundaries only once."""
     encoded_key = raw_key = b""
     for brange in ranges:
         raw_start = raw_key if brange.start_key == encoded_key else brange.raw_start_key
@@ -200,15 +204,15 @@ def with_raw_keys(
 
 
 def to_raw_key(encoded_key: bytes, is_raw: bool) -> bytes:
-    """The raw user key of a bound in a region map, empty for an empty one.
+    """Decode a Region boundary to a raw user key; an empty key stays empty.
 
-    Raises CorruptionError if it does not decode; the keys in a `Plan` do.
+    Raise CorruptionError if it cannot be decoded. The keys in a `Plan` always can.
     """
     return encoded_key if is_raw or not encoded_key else memcomparable.decode(encoded_key)
 
 
 def to_data_bounds(start_key: bytes, end_key: bytes, is_raw: bool) -> tuple[bytes, bytes]:
-    """[start, end) in data keys of bounds that are raw user keys, empty ones being no bound."""
+    """Convert a range of raw user keys to data keys; an empty raw key means unbounded."""
     end = _to_encoded_key(end_key, is_raw)
     return _DATA_PREFIX + _to_encoded_key(
         start_key, is_raw
@@ -220,7 +224,7 @@ def _to_encoded_key(raw_key: bytes, is_raw: bool) -> bytes:
 
 
 def _reason_to_skip(region: Region, store_id: int | None) -> str | None:
-    """Why a region is not this store's to back up; None if it is."""
+    """Return the reason why this store does not back up a Region, or None if it does."""
     if store_id is None:
         return None
     if region.leader is not None:
@@ -236,32 +240,32 @@ def _reason_to_skip(region: Region, store_id: int | None) -> str | None:
 
 @functools.lru_cache(maxsize=1 << 12)
 def _led_elsewhere(leader_store: int) -> str:
-    # One text for each store, not for each region.
+    # Cached so that all Regions led by one store share a string.
     return f"leader is on store {leader_store}"
 
 
 def _check_keys(region: Region, is_raw: bool, checked: bytes | None = None) -> None:
-    """Raise RegionMapError unless both keys of a region are those of the mode.
+    """Raise RegionMapError unless both keys of a Region are encoded as the mode requires.
 
-    A start key that is `checked` already is not looked at.
+    A start key equal to `checked` is not checked again.
     """
     if region.start_key != checked:
         _check_key(region.id, "start_key", region.start_key, is_raw)
     raw_end_key = _check_key(region.id, "end_key", region.end_key, is_raw)
     if region.end_key and not raw_end_key:
-        # Decoded it would read as infinity.
+        # Once decoded, this key would be mistaken for an unbounded end.
         raise RegionMapError(
-            f"region map: region {region.id}: end_key is the encoded empty key, before which "
-            "nothing can lie; remove the region from the map"
+            f"region map: Region {region.id}: end_key is the encoded empty key, so the "
+            "Region can contain no keys; remove the Region from the map"
         )
 
 
 def _check_key(region_id: int, field: str, encoded_key: bytes, is_raw: bool) -> bytes:
-    """The raw key; RegionMapError if there is none."""
+    """Return the raw key of a Region boundary; raise RegionMapError if it cannot be decoded."""
     try:
         return to_raw_key(encoded_key, is_raw)
     except CorruptionError as e:
         raise RegionMapError(
-            f"region map: region {region_id}: {field} {e}; use --raw if the map is of a raw store, "
-            "otherwise fetch the map anew"
+            f"region map: Region {region_id}: {field} {e}; use --raw if the cluster holds "
+            "RawKV data, otherwise fetch the Region map again"
         ) from None

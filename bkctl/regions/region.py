@@ -1,6 +1,6 @@
-"""What a region is: a range of keys that one Raft group keeps, as PD and the stores describe it.
+"""Defines a Region, the key range of one Raft group, as PD and the stores describe it.
 
-msgspec makes these values in a quarter of the time that dataclasses take: there may be millions.
+There may be millions of Regions, and msgspec creates them in a quarter of the time of dataclasses.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import overload
 import msgspec
 
 ROLES = ("Voter", "Learner", "IncomingVoter", "DemotingVoter")
-"""The names of a peer's roles, by their numbers in metapb.PeerRole."""
+"""The names of peer roles, indexed by their numbers in metapb.PeerRole."""
 
 
 class Peer(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -25,10 +25,10 @@ class Peer(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class Peers(Sequence[Peer]):
-    """Peers that are made when they are asked for; equal to the tuple of them.
+    """A packed sequence of peers that creates `Peer` objects on demand, and equals their tuple.
 
-    A million regions have three million peers, of which hardly one is looked at: packed they take
-    a quarter of the memory, and of the time to make them.
+    A million Regions have three million peers, few of which are ever used. Packing them takes a
+    quarter of the memory and of the construction time.
     """
 
     __slots__ = ("_packed",)
@@ -38,12 +38,12 @@ class Peers(Sequence[Peer]):
     WITNESS = 0x80
 
     def __init__(self, packed: bytes) -> None:
-        """Peers of their entries, one after the other."""
+        """Wrap concatenated `ENTRY` records."""
         self._packed = packed
 
     @classmethod
     def of(cls, peers: Iterable[Peer]) -> Peers:
-        """The same peers, packed."""
+        """Pack a sequence of peers."""
         return cls(
             b"".join(
                 cls.ENTRY.pack(
@@ -57,7 +57,7 @@ class Peers(Sequence[Peer]):
 
     @classmethod
     def peer_of(cls, peer_id: int, store_id: int, flags: int) -> Peer:
-        """The peer of an entry's fields."""
+        """Create a peer from the unpacked fields of an `ENTRY`."""
         return Peer(peer_id, store_id, ROLES[flags & ~cls.WITNESS], flags & cls.WITNESS != 0)
 
     def __iter__(self) -> Iterator[Peer]:
@@ -87,7 +87,9 @@ class Peers(Sequence[Peer]):
 
 
 class RegionEpoch(msgspec.Struct, frozen=True, gc=False):
-    """`conf_ver` counts changes of peers, `version` splits and merges: changes of the range."""
+    """A Region's epoch: `conf_ver` counts membership changes, `version` counts
+    splits and merges.
+    """
 
     conf_ver: int
     version: int
@@ -97,11 +99,11 @@ class RegionEpoch(msgspec.Struct, frozen=True, gc=False):
 
 
 class Region(msgspec.Struct, frozen=True, gc=False):
-    """A region as its map has it.
+    """A Region as listed in a Region map.
 
-    `start_key` and `end_key` bound it as [start, end), an empty end being infinity. They are
-    encoded keys without the `z`: memcomparable in a transactional store, plain in a raw V1 store.
-    `leader` is None where it is not known. `approximate_size` is in MiB, as in PD's JSON.
+    It covers [`start_key`, `end_key`); an empty end key means unbounded. Both are encoded keys
+    without the `z` prefix: memcomparable in a transactional store, unencoded in a RawKV API V1
+    store. `leader` is None if unknown. `approximate_size` is in MiB, as in PD's JSON.
     """
 
     id: int
@@ -114,5 +116,5 @@ class Region(msgspec.Struct, frozen=True, gc=False):
     approximate_keys: int | None = None
 
     def peer_on(self, store_id: int) -> Peer | None:
-        """This region's peer on a store, or None."""
+        """Return this Region's peer on a store, or None."""
         return next((peer for peer in self.peers if peer.store_id == store_id), None)

@@ -1,7 +1,8 @@
-"""A map of regions: sorted, without overlaps, searchable by key; what is wrong in it is kept too.
+"""Builds a sorted Region map without overlaps that can be searched by key, and records its
+problems.
 
-While regions split and merge, a listing of them overlaps and leaves gaps. Of two regions that
-overlap, the one with the higher epoch version has the truth, as in PD: the other is dropped whole.
+While Regions split and merge, a listing of them has overlaps and gaps. Of two overlapping Regions,
+the one with the higher epoch version wins, as in PD, and the other is dropped entirely.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Origin = Literal["pd", "store", "none"]
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A region that is left out, and why; `keys` are its encoded bounds, where they are known."""
+    """A skipped Region and the reason; `keys` are its encoded boundaries, if known."""
 
     region_id: Count
     reason: str
@@ -32,26 +33,26 @@ class Skipped:
 
 
 class Gap(Struct, frozen=True):
-    """Encoded keys [start, end) that no region covers; an empty end is infinity."""
+    """A range of encoded keys [start, end) that no Region covers; an empty end means unbounded."""
 
     start_key: bytes
     end_key: bytes
 
 
 class DroppedRegion(Struct, frozen=True):
-    """A region that stands in a listing but not in the map made from it, and why."""
+    """A Region that was listed but dropped from the Region map, and the reason."""
 
     region: Region
     reason: str
 
     @property
     def skipped(self) -> Skipped:
-        """Which region is left out and why, without its range."""
+        """The Region's ID and the reason for dropping it, without its key range."""
         return Skipped(self.region.id, self.reason)
 
 
 class Problems(Struct, frozen=True):
-    """What is wrong with a map: the regions dropped from it, and the keys it leaves out."""
+    """The problems of a Region map: dropped Regions, and key ranges that no Region covers."""
 
     overlaps: tuple[Skipped, ...]
     gaps: tuple[Gap, ...]
@@ -59,9 +60,9 @@ class Problems(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class RegionMap:
-    """Regions in key order, none overlapping another, and the ones dropped for that.
+    """Non-overlapping Regions in key order, and the Regions that were dropped to remove overlaps.
 
-    `origin` is who made it: PD, the store itself by its records, or nobody.
+    `origin` is the source of the map: PD, the store's own records, or "none" for a placeholder.
     """
 
     regions: tuple[Region, ...]
@@ -70,43 +71,43 @@ class RegionMap:
 
     @classmethod
     def build(cls, regions: Iterable[Region], origin: Origin = "pd") -> RegionMap:
-        """Sort regions by start key and drop what is out of date, in O(n log n).
+        """Sort Regions by start key and drop stale entries, in O(n log n).
 
-        The result does not depend on the order given. Of regions with one id, and of regions that
-        overlap, the one with the higher epoch version stays (then the higher conf_ver, then the
-        higher id); a region whose end is not after its start is dropped.
+        The result does not depend on the input order. Among Regions that overlap or share an ID,
+        the one with the higher epoch version is kept (then the higher conf_ver, then the higher
+        ID). A Region whose end is not after its start is dropped.
         """
         ordered = sorted(regions, key=_start_key)
-        if _is_sound(ordered):
+        if _is_consistent(ordered):
             return cls(tuple(ordered), origin=origin)
         return cls(*_resolve(ordered), origin)
 
     @property
     def skipped(self) -> tuple[Skipped, ...]:
-        """The dropped regions with the reason for each, in key order."""
+        """The dropped Regions with the reason for each, in key order."""
         return tuple(dropped.skipped for dropped in self.dropped)
 
     def seek(self, encoded_key: bytes) -> Iterator[Region]:
-        """The regions that end after a key, in key order."""
+        """Return the Regions that end after a key, in key order."""
         numbers = range(self._position(encoded_key), len(self.regions))
         return map(self.regions.__getitem__, numbers)
 
     def within(self, start_key: bytes, end_key: bytes) -> Iterator[Region]:
-        """The regions that share a key with a window of encoded keys, in key order."""
-        behind = len(self.regions)
+        """Return the Regions that overlap a range of encoded keys, in key order."""
+        stop = len(self.regions)
         if end_key:
-            behind = bisect_left(self.regions, end_key, key=_start_key)
-        return map(self.regions.__getitem__, range(self._position(start_key), behind))
+            stop = bisect_left(self.regions, end_key, key=_start_key)
+        return map(self.regions.__getitem__, range(self._position(start_key), stop))
 
     def _position(self, encoded_key: bytes) -> int:
-        """The number of the first region that ends after a key."""
+        """Return the index of the first Region that ends after a key."""
         position = bisect_right(self.regions, encoded_key, key=_start_key)
         if position and is_before_end(encoded_key, self.regions[position - 1].end_key):
             position -= 1
         return position
 
     def gaps(self, start_key: bytes, end_key: bytes) -> list[Gap]:
-        """What of a window of encoded keys no region covers, in order; an empty end is infinity."""
+        """Return the gaps in a range of encoded keys, in order; an empty end means unbounded."""
         gaps: list[Gap] = []
         covered_to = start_key
         for region in self.within(start_key, end_key):
@@ -120,22 +121,24 @@ class RegionMap:
         return gaps
 
     def problems(self) -> Problems:
-        """What is wrong with the whole map; a sound one has neither overlaps nor gaps."""
+        """Return the overlaps and gaps of the entire map; a valid map has neither."""
         return Problems(self.skipped, tuple(self.gaps(b"", b"")))
 
 
 def whole_key_space() -> RegionMap:
-    """A map of one region without peers over all keys, for stores that have no regions."""
+    """Return a map with one Region, without peers, that covers all keys, for stores without
+    Regions.
+    """
     return RegionMap((Region(1, b"", b"", RegionEpoch(0, 0)),), origin="none")
 
 
 def is_before_end(key: bytes, end_key: bytes) -> bool:
-    """Whether a key lies before an end key, of which an empty one is infinity."""
+    """Return whether a key sorts before an end key; an empty end key means unbounded."""
     return not end_key or key < end_key
 
 
-def _is_sound(ordered: list[Region]) -> bool:
-    """Whether regions sorted by start key have distinct ids and each ends before the next."""
+def _is_consistent(ordered: list[Region]) -> bool:
+    """Return whether Regions sorted by start key are non-empty and disjoint, with distinct IDs."""
     if len({region.id for region in ordered}) < len(ordered):
         return False
     if not ordered:
@@ -152,10 +155,11 @@ def _is_sound(ordered: list[Region]) -> bool:
 
 
 def _resolve(ordered: list[Region]) -> tuple[tuple[Region, ...], tuple[DroppedRegion, ...]]:
-    """The regions to keep of a list sorted by start key, and the dropped ones.
+    """Split Regions sorted by start key into those to keep and those to drop.
 
-    Regions are taken from the highest precedence down, and each stays unless it meets one that
-    stayed. Those are disjoint, so only the last one that starts before a region's end can meet it.
+    Regions are visited by descending precedence, and each is kept unless it overlaps a kept one.
+    Kept Regions are disjoint, so only the last one that starts before a Region's end can overlap
+    it.
     """
     starts = [region.start_key for region in ordered]
     newest: dict[int, int] = {}
@@ -171,8 +175,8 @@ def _resolve(ordered: list[Region]) -> tuple[tuple[Region, ...], tuple[DroppedRe
         if same != position:
             dropped.append(DroppedRegion(region, _outdated(region, ordered[same])))
             continue
-        behind = bisect_left(starts, region.end_key) if region.end_key else len(ordered)
-        last = kept.last_before(behind)
+        stop = bisect_left(starts, region.end_key) if region.end_key else len(ordered)
+        last = kept.last_before(stop)
         if last is not None and is_before_end(region.start_key, ordered[last].end_key):
             dropped.append(DroppedRegion(region, _overlapped(region, ordered[last])))
             continue
@@ -187,7 +191,9 @@ _Precedence = tuple[
 
 
 def _precedence(region: Region) -> _Precedence:
-    """What ranks regions that overlap; all fields, so that no two differing regions are equal."""
+    """Return the sort key that ranks overlapping Regions; it uses all fields,
+    so there are no ties.
+    """
     size, keys = region.approximate_size, region.approximate_keys
     return (
         region.epoch.version,
@@ -215,9 +221,10 @@ def _outdated(region: Region, newest: Region) -> str:
 
 
 class _PositionSet:
-    """A set of positions that finds the nearest one before another in two steps.
+    """A set of integers that finds the nearest smaller member in two steps.
 
-    Bits in blocks, and one bit a block that has any: adding to a sorted list would cost O(n) each.
+    It is a bitmap in blocks, plus one bit per non-empty block. Inserting into a sorted list would
+    cost O(n) each time.
     """
 
     __slots__ = ("_blocks", "_used")

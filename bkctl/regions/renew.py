@@ -1,19 +1,19 @@
-"""Brings a region map up to date by a store's own records, as far as those prove what became of it.
+"""Updates a stale Region map from a store's own records, where these prove what happened.
 
-A map says which regions the store led. Where such a region has split since, the store's records
-have the parts, and whoever led it leads them at first: the split is an entry of its log, and its
-leader has the parts elect it at once. Where two such regions have merged, the store's record has
-the one that took the other in, by an entry of its own log. So these records are to be read here as
-the map's regions were: for all the keys that were to be read here, and no others.
+The map says which Regions the store led. If such a Region has split since, the store has records of
+the new Regions, and initially leads them: the split is an entry in the Region's Raft log, and its
+leader campaigns in the new Regions at once. If two such Regions have merged, the store has the
+record of the target Region, which absorbed the other through its own Raft log. These records can
+therefore replace the map's Regions, covering exactly the same keys.
 
-What must hold, or the region stays as the map has it, and is refused:
+All of the following must hold; otherwise the Region stays as in the map, and is rejected later:
 
-- All regions of the map that a record shares keys with are led here, contradicted by the records,
-  and older (by version): a record that is older than the map is of no use. They leave no gap in it.
-- They are replaced as a whole: records for all of their keys.
-- No peer has come, gone or changed since (conf_ver, and the stores): that leads away, too.
-- A region that the map does not know has split off one that it knows. Had a third region taken
-  these keys in before, its leader would lead it: the store has a tombstone of what was merged then.
+- Every Region of the map that overlaps a record is led by this store, is contradicted by the
+  records, and has an older epoch version. Together they cover the record without a gap.
+- The Regions are replaced completely: there are records for all of their keys.
+- No peer was added, removed or changed since (conf_ver and stores), as that can move the leader.
+- A Region that is not in the map has split off one that is. If a third Region had absorbed these
+  keys first, its leader would lead it; the store then has a tombstone of the merged Region.
 
 Source: TiKV's fsm/apply.rs (exec_batch_split, exec_prepare_merge, exec_commit_merge) and
 fsm/peer.rs (on_ready_split_region).
@@ -34,7 +34,9 @@ from bkctl.regions.region_map import RegionMap, is_before_end
 
 
 class Renewed(Struct, frozen=True):
-    """A map in which `taken`, of the store's records, stand for the regions `replaced`."""
+    """An updated Region map, in which the store's records `taken` replace the
+    Regions `replaced`.
+    """
 
     region_map: RegionMap
     replaced: tuple[Region, ...] = ()
@@ -42,10 +44,10 @@ class Renewed(Struct, frozen=True):
 
 
 def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_id: int) -> Renewed:
-    """Replace what can be of the map's regions that the store leads and its records contradict.
+    """Replace stale Regions that the store leads by the store's own records, where that is safe.
 
-    `records` are (key, value) of the store's `raft` family, with its raft log applied. Where one of
-    them is damaged, nothing is proved.
+    `records` are the key-value pairs of the store's `raft` column family, after Raft log replay. If
+    any record is corrupt, the map is returned unchanged.
     """
     values = {
         region_id: value
@@ -64,17 +66,17 @@ def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_i
     try:
         states = [parse_region_record(region_id, value) for region_id, value in values.items()]
     except CorruptionError:
-        return Renewed(region_map)  # the check names it where it is asked for
-    own = RegionMap.build(_whole(states, store_id), "store")
+        return Renewed(region_map)  # the Region check reports the corrupt record, if it runs
+    own = RegionMap.build(_normal_voter_regions(states, store_id), "store")
     if own.dropped:
         return Renewed(region_map)
-    gone = [region for state, region in states if state is PeerState.TOMBSTONE]
+    tombstones = [region for state, region in states if state is PeerState.TOMBSTONE]
     usable: dict[int, tuple[Region, list[Region]]] = {}
     for record in own.regions:
-        told = list(region_map.within(record.start_key, record.end_key))
-        if _follows(record, told, old, gone):
-            usable[record.id] = record, told
-    _keep_whole(old, usable)
+        mapped = list(region_map.within(record.start_key, record.end_key))
+        if _results_from_splits_and_merges(record, mapped, old, tombstones):
+            usable[record.id] = record, mapped
+    _drop_partial_replacements(old, usable)
     if not usable:
         return Renewed(region_map)
     kept = [region for region in region_map.regions if region.id not in old]
@@ -83,7 +85,7 @@ def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_i
     ]
     renewed = RegionMap.build([*kept, *taken], region_map.origin)
     if renewed.dropped:
-        # An id that the map has elsewhere, too: then nothing is known of either.
+        # The map has the same ID for another key range, so neither entry can be trusted.
         return Renewed(region_map)
     renewed = replace(renewed, dropped=region_map.dropped)
     return Renewed(renewed, tuple(old.values()), tuple(taken))
@@ -93,8 +95,10 @@ def _is_contradicted(region: Region, value: bytes | None, store_id: int) -> bool
     return value is None or contradiction(region, value, store_id) is not None
 
 
-def _whole(states: Iterable[tuple[PeerState, Region]], store_id: int) -> Iterable[Region]:
-    """The regions whose data is whole here, and not about to be merged."""
+def _normal_voter_regions(
+    states: Iterable[tuple[PeerState, Region]], store_id: int
+) -> Iterable[Region]:
+    """Yield the Regions in which this store is a voter with complete data, and not merging."""
     for state, region in states:
         peer = region.peer_on(store_id)
         is_voter = peer is not None and peer.role == "Voter" and not peer.is_witness
@@ -102,24 +106,29 @@ def _whole(states: Iterable[tuple[PeerState, Region]], store_id: int) -> Iterabl
             yield region
 
 
-def _follows(
-    record: Region, told: Sequence[Region], old: Mapping[int, Region], gone: Sequence[Region]
+def _results_from_splits_and_merges(
+    record: Region,
+    mapped: Sequence[Region],
+    old: Mapping[int, Region],
+    tombstones: Sequence[Region],
 ) -> bool:
-    """Whether a record is what splits and merges alone made of these regions, all of them ours."""
-    if not told or any(each.id not in old for each in told):
+    """Return whether a record results only from splits and merges of Regions
+    that this store led.
+    """
+    if not mapped or any(each.id not in old for each in mapped):
         return False
-    if any(each.epoch.version >= record.epoch.version for each in told):
+    if any(each.epoch.version >= record.epoch.version for each in mapped):
         return False
-    if not _is_covered(record, told):
+    if not _is_covered(record, mapped):
         return False
-    same = [each for each in told if each.id == record.id]
-    if any(each.epoch.conf_ver != record.epoch.conf_ver for each in same or told):
+    same = [each for each in mapped if each.id == record.id]
+    if any(each.epoch.conf_ver != record.epoch.conf_ver for each in same or mapped):
         return False
-    if any(_stores(each) not in ((), _stores(record)) for each in told):
+    if any(_stores(each) not in ((), _stores(record)) for each in mapped):
         return False
-    oldest = min(each.epoch.version for each in told)
+    oldest = min(each.epoch.version for each in mapped)
     return bool(same) or not any(
-        each.epoch.version > oldest and _overlap(each, record) for each in gone
+        each.epoch.version > oldest and _overlap(each, record) for each in tombstones
     )
 
 
@@ -134,7 +143,7 @@ def _stores(region: Region) -> tuple[tuple[int, str], ...]:
 
 
 def _is_covered(region: Region, by: Sequence[Region]) -> bool:
-    """Whether regions in key order, none overlapping another, have all keys of a region."""
+    """Return whether the sorted, disjoint Regions `by` cover all keys of `region`."""
     at = region.start_key
     for each in by:
         if each.start_key > at:
@@ -145,10 +154,14 @@ def _is_covered(region: Region, by: Sequence[Region]) -> bool:
     return bool(region.end_key) and at >= region.end_key
 
 
-def _keep_whole(old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]) -> None:
-    """Leave what replaces, and is replaced, as a whole."""
-    is_less = True
-    while is_less:
+def _drop_partial_replacements(
+    old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]
+) -> None:
+    """Remove entries from `old` and `usable` until the records replace the old
+    Regions completely.
+    """
+    has_shrunk = True
+    while has_shrunk:
         ordered = sorted((record for record, _ in usable.values()), key=lambda e: e.start_key)
         records = RegionMap(tuple(ordered))
         lost = [
@@ -160,9 +173,9 @@ def _keep_whole(old: dict[int, Region], usable: dict[int, tuple[Region, list[Reg
             del old[region.id]
         lost_too = [
             record_id
-            for record_id, (_, told) in usable.items()
-            if any(each.id not in old for each in told)
+            for record_id, (_, mapped) in usable.items()
+            if any(each.id not in old for each in mapped)
         ]
         for record_id in lost_too:
             del usable[record_id]
-        is_less = bool(lost_too)
+        has_shrunk = bool(lost_too)

@@ -1,10 +1,10 @@
-"""The GC safe point of a cluster, from PD's HTTP API.
+"""Fetches a cluster's GC safe point from PD's HTTP API.
 
     GET <pd>/pd/api/v1/gc/safepoint
     {"service_gc_safe_points": [...], "gc_safe_point": 440000000000000000}
 
-Versions that a newer one at or before the safe point replaced, and deletes at or before it, may be
-gone from the stores. Source: PD's `serviceGCSafepointHandler`.
+GC may have removed deletes at or before the safe point, and versions that were overwritten at or
+before it. Source: PD's `serviceGCSafepointHandler`.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ _PATH = "/pd/api/v1/gc/safepoint"
 
 
 def fetch_gc_safe_point(urls: str, tls: Tls | None = None) -> int:
-    """Ask PD for the safe point, a TSO; `urls` are one or more, separated by commas.
+    """Fetch the GC safe point, a TSO, from PD.
 
-    They are tried in turn. Raises UsageError, which says what each of them answered.
+    `urls` is a comma-separated list of PD addresses, which are tried in order. Raise UsageError
+    with each server's error if all fail.
     """
     try:
         return ask_pd(urls, _PATH, _point, tls)
     except UsageError as e:
-        raise UsageError(f"{e}, or give the safe point itself with --gc-safe-point") from None
+        raise UsageError(f"{e}, or specify the GC safe point with --gc-safe-point") from None
 
 
 def _point(document: object) -> int:
     point = document.get("gc_safe_point") if isinstance(document, dict) else None
     if not isinstance(point, int) or isinstance(point, bool) or not 0 <= point < 1 << 64:
-        raise ValueError("the answer holds no gc_safe_point; is this PD?")
+        raise ValueError("the response contains no valid gc_safe_point; is this PD?")
     return point

@@ -1,1 +1,1 @@
-"""Files and folders of the machine, handled with care: who may read them, how they go, bounds."""
+"""Handles local files safely: permissions, atomic replacement, removal and size-limited reads."""

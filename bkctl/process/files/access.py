@@ -1,8 +1,8 @@
-"""Who may read what a run makes: its own user; where that is asked for, the user's group too.
+"""Restricts the files that bkctl creates to its own user and, on request, the user's group.
 
-Never others. The process's umask says so, whatever it was before: all that makes files obeys it,
-RocksDB too, and worker processes inherit it. Files that the user named are the user's own, and are
-made as the user would have made them.
+Other users never get access. This is enforced through the process's umask, which RocksDB obeys too
+and worker processes inherit. Output files that the user named are created with the user's original
+umask.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-# What files and folders are made with; the umask takes from it.
+# The modes for new files and directories, before the umask is applied.
 FILE_MODE, FOLDER_MODE = 0o640, 0o750
 _PRIVATE, _GROUP_READABLE = 0o077, 0o027
 
 
 class _CurrentModes:
-    """The umask outside, while this process has one of its own; -1 while it has none."""
+    """The current permission settings; `outside` is the original umask, or -1
+    if it is in effect.
+    """
 
     outside = -1
     lets_group_read = False
@@ -25,7 +27,7 @@ class _CurrentModes:
 
 @contextmanager
 def private_files() -> Iterator[None]:
-    """Within the block, what is made is for this process's user alone, unless let otherwise."""
+    """Make files created in the block private to this user, unless `let_group_read` is called."""
     before = _CurrentModes.outside, _CurrentModes.lets_group_read
     outside = _CurrentModes.outside = os.umask(_PRIVATE)
     try:
@@ -36,24 +38,24 @@ def private_files() -> Iterator[None]:
 
 
 def let_group_read() -> None:
-    """Let the group read what is made from here on, until the end of the block of private files."""
+    """Make new files group-readable until the enclosing `private_files` block ends."""
     _CurrentModes.lets_group_read = True
     os.umask(_GROUP_READABLE)
 
 
 def lets_group_read() -> bool:
-    """Whether the group is to read what is made."""
+    """Return whether new files are group-readable."""
     return _CurrentModes.lets_group_read
 
 
 def outside_umask() -> int:
-    """The umask for what is not ours, -1 where the process has no other."""
+    """Return the user's original umask, or -1 if bkctl has not changed the umask."""
     return _CurrentModes.outside
 
 
 @contextmanager
 def users_own_files() -> Iterator[None]:
-    """Within the block, files are made as the user would make them."""
+    """Restore the user's original umask for the duration of the block."""
     if _CurrentModes.outside == -1:
         yield
         return

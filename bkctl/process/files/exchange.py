@@ -1,4 +1,4 @@
-"""Puts one folder in the place of another in a single step, by Linux's renameat2."""
+"""Swaps two directories atomically with Linux's renameat2."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ _RENAME_EXCHANGE = 2
 
 
 def exchange(one: Path, other: Path) -> None:
-    """Let two entries of one file system change places: at no moment is one of them missing.
+    """Swap two entries of one file system atomically, so that neither is ever missing.
 
-    Raises OSError, where the file system or the C library cannot do that, too.
+    Raise OSError on failure, including if the file system or the C library does not support it.
     """
     library = ctypes.CDLL(None, use_errno=True)
     try:
         rename = library.renameat2
     except AttributeError:
-        raise OSError(0, "the C library has no renameat2") from None
+        raise OSError(
+            0, "cannot swap directories atomically: the C library has no renameat2"
+        ) from None
     paths = os.fsencode(one), os.fsencode(other)
     if rename(_AT_FDCWD, paths[0], _AT_FDCWD, paths[1], ctypes.c_uint(_RENAME_EXCHANGE)) != 0:
         number = ctypes.get_errno()
@@ -27,7 +29,7 @@ def exchange(one: Path, other: Path) -> None:
 
 
 def can_exchange(folder: Path) -> bool:
-    """Try it with two new folders in `folder`, where neither `a` nor `b` is there."""
+    """Test whether `exchange` works in `folder`, which must have no entries named `a` or `b`."""
     pair = folder / "a", folder / "b"
     for path in pair:
         path.mkdir()

@@ -1,6 +1,6 @@
-"""Writes files that the user named in one step: whoever reads one has the old or the new, whole.
+"""Replaces output files atomically, so that readers see either the old or the new content.
 
-A link stays, and the file that it leads to is replaced. What is there and no file is left alone.
+A symbolic link is kept and its target is replaced. Anything other than a regular file is rejected.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ def check_replaceable(path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Replace the file in one step, durably, with permissions `mode`; raises OSError."""
+    """Replace the file atomically and durably, with permissions `mode`; raise
+    OSError on failure.
+    """
     target = _target(path)
     temporary = _write_temporary(target, data, mode)
     try:
@@ -35,7 +37,9 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
 
 
 def _target(path: Path) -> Path:
-    """Where the file is; OSError for what is there and no file, as a rename would remove it."""
+    """Resolve symbolic links; raise OSError for a non-regular file, which a
+    rename would destroy.
+    """
     target = Path(os.path.realpath(path))
     if target.is_dir():
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
@@ -45,7 +49,7 @@ def _target(path: Path) -> Path:
 
 
 def _write_temporary(target: Path, data: bytes, mode: int) -> str:
-    # The name neither starts nor ends as those do that others look for in the folder.
+    # The prefix and suffix keep programs that scan the directory from picking up this file.
     fd, temporary = tempfile.mkstemp(".tmp", f".{target.name[:200]}.", target.parent)
     try:
         with os.fdopen(fd, "wb") as file:

@@ -1,8 +1,7 @@
-"""Reads files whose place anyone may have put something else in: refused by kind and size.
+"""Reads untrusted paths safely, rejecting files of the wrong type or size.
 
-Opening waits for nobody (the other end of a pipe), nothing is read of what is no regular file, and
-never more than the bound that the caller sets, whatever grows meanwhile. /dev/null is taken for the
-empty file that it is like.
+Opening never blocks on a named pipe, only regular files are read, and the caller's size limit holds
+even if the file grows. /dev/null is treated as an empty file.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ _KINDS = {
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
 }
-_PIECE = 1 << 18
+_CHUNK = 1 << 18
 
 
 class UnfitFileError(OSError):
-    """A file that is of another kind, or larger, than it may be; `strerror` says which."""
+    """A file has the wrong type or exceeds the size limit; `strerror` says which."""
 
     def __init__(self, path: Path | str, what: str) -> None:
         super().__init__(errno.EINVAL, what, str(path))
 
 
 def open_regular(path: Path | str, limit: int | None = None) -> int:
-    """Open a file for reading; give its descriptor.
+    """Open a regular file for reading, following symbolic links, and return its descriptor.
 
-    Links are followed. Raises OSError, UnfitFileError for what is no regular file, or has more
-    than `limit` bytes.
+    Raise UnfitFileError if it is not a regular file or is larger than `limit` bytes, and OSError
+    for other failures.
     """
     descriptor = os.open(path, _OPEN)
     try:
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode) and not _is_null(status):
-            kind = _KINDS.get(stat.S_IFMT(status.st_mode), "something else")
-            raise UnfitFileError(path, f"is {kind}, where a regular file belongs")
+            kind = _KINDS.get(stat.S_IFMT(status.st_mode), "a special file")
+            raise UnfitFileError(path, f"is {kind}, not a regular file")
         if limit is not None and status.st_size > limit:
             raise _too_large(path, f"{status.st_size:,}", limit)
     except BaseException:
@@ -52,30 +51,30 @@ def open_regular(path: Path | str, limit: int | None = None) -> int:
 
 
 def read_small(path: Path | str, limit: int, *, waits: bool = False) -> bytes:
-    """Read a whole file of at most `limit` bytes; raises as `open_regular` does.
+    """Read an entire file of at most `limit` bytes; raise the same errors as `open_regular`.
 
-    With `waits`, a pipe without a name will do, which has its other end already: a shell's
-    `<(command)` is one. What comes through it is waited for.
+    With `waits`, an anonymous pipe, such as a shell's `<(command)`, is also accepted and read to
+    its end.
     """
     return b"".join(read_pieces(path, limit, waits=waits))
 
 
 def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterator[bytes]:
-    """Read a file as `read_small` does, piece by piece."""
+    """Yield the content of a file in chunks, with the same checks as `read_small`."""
     descriptor = _open_pipe(path) if waits and _is_unnamed(path) else open_regular(path, limit)
     try:
         left = limit + 1
-        while left and (piece := os.read(descriptor, min(left, _PIECE))):
-            left -= len(piece)
-            yield piece
+        while left and (chunk := os.read(descriptor, min(left, _CHUNK))):
+            left -= len(chunk)
+            yield chunk
     finally:
         os.close(descriptor)
     if not left:
-        raise _too_large(path, "more", limit)
+        raise _too_large(path, "too many", limit)
 
 
 def _is_unnamed(path: Path | str) -> bool:
-    """Tell whether a path like /dev/fd/3 leads to a pipe that is no file of a folder."""
+    """Return whether a path like /dev/fd/3 refers to an anonymous pipe."""
     folder, name = os.path.split(os.path.realpath(path))
     return folder == f"/proc/{os.getpid()}/fd" and name.startswith("pipe:[")
 
@@ -89,4 +88,4 @@ def _is_null(status: os.stat_result) -> bool:
 
 
 def _too_large(path: Path | str, found: str, limit: int) -> UnfitFileError:
-    return UnfitFileError(path, f"has {found} bytes, where at most {limit:,} are read")
+    return UnfitFileError(path, f"has {found} bytes; the limit for this file is {limit:,} bytes")

@@ -1,7 +1,7 @@
-"""Removes folders with all that is in them, and nothing that a link in them points to.
+"""Removes directory trees without following symbolic links.
 
-All goes through handles of open directories, one name at a time: a name that is, or becomes, a
-symbolic link is unlinked itself. What is mounted below is not entered.
+Every step uses an open directory descriptor and a single name, so an entry that is or becomes a
+symbolic link is only unlinked. Mount points are not entered.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 @contextmanager
 def opened_folder(name: Path | str, parent: int | None = None) -> Iterator[int]:
-    """Give the handle of a directory, a real one; links on the way to `name` itself are followed.
+    """Open a directory and yield its descriptor; only links in the parent path are followed.
 
-    Raises OSError: NotADirectoryError for a link, too.
+    Raise OSError on failure, and NotADirectoryError if `name` itself is a symbolic link.
     """
     folder = os.open(name, OPEN_FOLDER, dir_fd=parent)
     try:
@@ -32,17 +32,16 @@ def opened_folder(name: Path | str, parent: int | None = None) -> Iterator[int]:
 
 
 def remove_folder(path: Path) -> None:
-    """Remove a folder of ours as far as that goes; a link at `path` is left alone."""
+    """Remove a directory tree, ignoring errors; do nothing if `path` is a symbolic link."""
     with suppress(OSError), opened_folder(path) as folder:
         empty_folder(folder)
         os.rmdir(path)
 
 
 def remove_tree(parent: int, name: str) -> None:
-    """Remove the entry `name` of an open directory, with all in it if it is one.
+    """Remove the entry `name` of an open directory recursively; a missing entry is not an error.
 
-    One that is not there is fine. What cannot be removed does not keep the rest; raises the first
-    OSError at the end.
+    After a failure, continue with the other entries and raise the first OSError at the end.
     """
     problem = _empty([_Level(parent, "", [name])])
     if problem is not None:
@@ -50,7 +49,7 @@ def remove_tree(parent: int, name: str) -> None:
 
 
 def empty_folder(folder: int, kept: str = "") -> None:
-    """Remove all in an open directory but the entry `kept`, as `remove_tree` does."""
+    """Remove all entries of an open directory except `kept`, as `remove_tree` does."""
     names = [name for name in os.listdir(folder) if name != kept]
     problem = _empty([_Level(folder, "", names)])
     if problem is not None:
@@ -58,7 +57,7 @@ def empty_folder(folder: int, kept: str = "") -> None:
 
 
 class _Level(Struct):
-    """An open directory, its name in the one above it, and the entries that are left to remove."""
+    """An open directory, its name in its parent, and the entries that remain to be removed."""
 
     folder: int
     name: str
@@ -66,8 +65,10 @@ class _Level(Struct):
 
 
 def _empty(levels: list[_Level]) -> OSError | None:
-    """Remove what is left of the one level given, which stays itself; the first thing wrong."""
-    # No recursion: whoever made the tree chose its depth.
+    """Remove the remaining entries of the single level in `levels`; return the
+    first error, if any.
+    """
+    # Iterative, because the tree may be arbitrarily deep.
     problem: OSError | None = None
     try:
         while True:
@@ -90,7 +91,7 @@ def _empty(levels: list[_Level]) -> OSError | None:
 
 
 def _remove_next(levels: list[_Level]) -> None:
-    """Unlink the next entry, or go down into it."""
+    """Unlink the next entry, or descend into it if it is a directory."""
     level = levels[-1]
     name = level.left.pop()
     if not stat.S_ISDIR(os.stat(name, dir_fd=level.folder, follow_symlinks=False).st_mode):
@@ -98,5 +99,5 @@ def _remove_next(levels: list[_Level]) -> None:
         return
     levels.append(_Level(os.open(name, OPEN_FOLDER, dir_fd=level.folder), name, []))
     if os.fstat(levels[-1].folder).st_dev != os.fstat(level.folder).st_dev:
-        raise OSError(errno.EXDEV, "something is mounted there", name)
+        raise OSError(errno.EXDEV, "cannot remove a directory that is a mount point", name)
     levels[-1].left = os.listdir(levels[-1].folder)
