@@ -1,1 +1,1 @@
-"""Many stores as one source."""
+"""Combines several stores into one backup source, using Raft log replay and replica selection."""

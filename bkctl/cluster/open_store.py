@@ -1,4 +1,4 @@
-"""What a backup asks of a store that is at hand, here or on another machine."""
+"""Defines the interface through which a backup uses an open store, local or remote."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class OpenStore(Protocol):
-    """A store, pinned and with its logs applied; see `bkctl.cluster.replayed_store.RaftSource`.
+    """A store snapshot with its logs replayed; see `bkctl.cluster.replayed_store.RaftSource`.
 
-    Paths of the view are those of the machine that the store is on: `place` says which.
+    Snapshot paths refer to the machine that holds the store, which `place` identifies.
     """
 
     is_log_ignored: bool
@@ -26,7 +26,7 @@ class OpenStore(Protocol):
 
     @property
     def place(self) -> str:
-        """Where it is: empty for this machine, else its executor's own word for it."""
+        """The executor's name for the store's machine; empty for this machine."""
 
     @property
     def path(self) -> Path:
@@ -34,11 +34,11 @@ class OpenStore(Protocol):
 
     @property
     def db_dir(self) -> Path:
-        """The view's folder, to be opened where the store is."""
+        """The store snapshot's directory, on the store's machine."""
 
     @property
     def is_live(self) -> bool:
-        """Whether another process had the store open when it was pinned."""
+        """Whether another process had the store open when the snapshot was taken."""
 
     @property
     def is_encrypted(self) -> bool:
@@ -46,39 +46,46 @@ class OpenStore(Protocol):
 
     @property
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
-        """The files of values that Titan keeps beside the SST files."""
+        """The Titan blob files, which hold values outside the SST files."""
 
     @property
     def written_at(self) -> float:
-        """When its files were written to last, in unix seconds; 0 where that cannot be told."""
+        """The last modification time of the store's files, in Unix seconds; 0 if unknown."""
 
     @property
     def lineage(self) -> Lineage | None:
-        """What the store was when it was pinned; None where that is not known here."""
+        """The store's lineage at the time of the snapshot; None if it is not available here."""
 
     def live_files(self) -> tuple[LiveFile, ...]:
-        """The SST files that make up the view."""
+        """Return the SST files of the store snapshot."""
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """A folder to open that shows all but these files."""
+        """Return a database directory that contains the store snapshot without `files`."""
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Keep a file for workers as long as the view."""
+        """Write a file for workers that lasts as long as the store snapshot,
+        and return its path.
+        """
 
     def has_region_records(self) -> bool:
-        """Whether the store has a record of any region."""
+        """Return whether the store has any Region record."""
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """The store's own region records."""
+        """Yield the store's own Region records as key-value pairs."""
 
     def records(self, family: str, lower: bytes, upper: bytes) -> Iterable[tuple[bytes, bytes]]:
-        """The records `[lower, upper)` of a family, small ones; SourceError without the family."""
+        """Return the key-value pairs of a column family in a small range `[lower, upper)`.
+
+        Raise SourceError if the column family does not exist.
+        """
 
     def require(self, *families: str) -> None:
-        """Raise SourceError, by name, for a column family that the store does not have."""
+        """Raise SourceError, naming the column family, if the store is missing
+        one of `families`.
+        """
 
     def rest(self) -> None:
-        """Say that no more is to be asked for now."""
+        """Indicate that no more reads will follow for now, so that resources can be released."""
 
     def close(self) -> None:
-        """Let the store go; may be called twice."""
+        """Release the store; may be called twice."""

@@ -1,6 +1,6 @@
-"""The regions of the stores available, each with the store whose replica counts.
+"""Builds the Region map of the available stores, with the selected store for each Region.
 
-Regions of different epochs may overlap: of those the newest has the truth (`RegionMap.build`).
+If Regions with different epochs overlap, the newest wins (`RegionMap.build`).
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class RecordSource(Protocol):
-    """A store whose regions' records are available, wherever it is itself."""
+    """A local or remote store that provides its Region records."""
 
     @property
     def ident(self) -> StoreIdent:
-        """Who it is."""
+        """The store's cluster ID and store ID."""
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values of its regions' states, as they are once its log is applied."""
+        """Yield the store's RegionLocalState key-value pairs, after Raft log replay."""
 
 
 class Refusal(Struct, frozen=True):
-    """Why a region is not read though it is known; `kind` is one of `bkctl.errors.KINDS`."""
+    """The reason why a known Region is not read; `kind` is one of `bkctl.errors.KINDS`."""
 
     kind: str
     message: str
 
 
 class ClusterRegions(Struct, frozen=True):
-    """The regions, by id the number of the store to read each from, and what is wrong.
+    """The Region map of a set of stores, with the Regions that are skipped or refused.
 
-    Regions in `minority` have fewer than a majority of their voters available; they are refused
-    unless that is allowed.
+    `numbers` maps each Region ID to the index of the store to read it from. Regions in `minority`
+    have no Raft quorum among the available stores; they are refused unless --allow-minority is set.
     """
 
     region_map: RegionMap
@@ -54,7 +54,9 @@ class ClusterRegions(Struct, frozen=True):
 def cluster_regions(
     choices: dict[int, Choice], sources: Sequence[RecordSource], *, allow_minority: bool
 ) -> ClusterRegions:
-    """Put together what was chosen; CorruptionError for a damaged record."""
+    """Build the Region map from the selected replicas; raise CorruptionError
+    for a corrupt record.
+    """
     numbers = {
         choice.region_id: choice.best.number
         for choice in choices.values()
@@ -79,8 +81,10 @@ def cluster_regions(
             if not allow_minority:
                 refused[region_id] = Refusal(
                     NOT_LEADER,
-                    f"{choice.lacking}: what is acknowledged cannot be known; give the other "
-                    "stores' --db too, or take what is available with --allow-minority",
+                    (
+                        f"{choice.lacking}: acknowledged writes may be missing; specify the other "
+                        "stores with --db too, or back up the available data with --allow-minority"
+                    ),
                 )
     region_map = RegionMap.build(regions, "store")
     kept = {region.id for region in region_map.regions}
@@ -94,7 +98,7 @@ def cluster_regions(
 
 
 def _records(sources: Sequence[RecordSource], numbers: dict[int, int]) -> Iterator[Region]:
-    """The regions' records, each on the store that is chosen for it."""
+    """Yield each Region as recorded on its selected store."""
     for number, source in enumerate(sources):
         for key, value in source.region_records():
             region_id = parse_region_state_key(key)

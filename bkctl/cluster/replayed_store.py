@@ -1,7 +1,7 @@
-"""Opens a store as its cluster would answer: its raft log, too, is applied to the view.
+"""Opens a store snapshot with its Raft log applied, so that it includes acknowledged writes.
 
-A write is acknowledged when a majority has it in the raft log. What the kv store has of it depends
-on when TiKV applied it, and on what a loss of power left.
+A write is acknowledged once a quorum has it in the Raft log. Whether the KV store has it too
+depends on when TiKV applied it, and on what survived a power failure.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from bkctl.store.open_store import Source, SourceOptions
 
 
 class RaftSource(Source):
-    """A store's view with its raft log applied.
+    """A store snapshot with its Raft log applied.
 
-    `replica_statuses` tell where its regions stand; there are none where there is no raft log, or
-    it is ignored (`is_log_ignored`).
+    `replica_statuses` describes each replica. It is empty if there is no Raft log or the Raft log
+    is ignored (`is_log_ignored`).
     """
 
     def __init__(
@@ -31,10 +31,11 @@ class RaftSource(Source):
         *,
         is_led: bool = False,
     ) -> None:
-        """A store that is led has its logs replayed by `replaying`, then `finish_opening`.
+        """Snapshot the store; with `is_led`, the caller must use `replaying`, then
+        `finish_opening`.
 
-        Raises SourceError, too, where the raft log is missing, CorruptionError where it is damaged
-        or another store's.
+        In addition to the errors of `Source`, raise SourceError if the Raft log is missing, and
+        CorruptionError if it is corrupt or belongs to another store.
         """
         self._raft = RaftReplayer(options, is_led=is_led, is_cancelled=is_cancelled)
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
@@ -43,9 +44,9 @@ class RaftSource(Source):
 
     @contextmanager
     def replaying(self) -> Iterator[RaftReplayer | None]:
-        """Within the block, the raft log is applied by what is given; the store's own logs are.
+        """Yield the replayer through which the caller applies the Raft log; requires `is_led`.
 
-        None is given where there is no raft log. For one that is led.
+        If there is no Raft log, replay only the WAL and yield None.
         """
         with self._view.replaying() as folder:
             if self._raft.place is None:
@@ -57,7 +58,7 @@ class RaftSource(Source):
                 yield self._raft
 
     def finish_opening(self) -> None:
-        """Go on from where a `Source` is that is not led."""
+        """Finish opening a store after `replaying`; close the store if that fails."""
         try:
             self._identify()
         except BaseException:
@@ -74,10 +75,11 @@ class RaftSource(Source):
         return self
 
     def _refuse_missing_log(self) -> None:
-        """Raise SourceError if the kv store was written to by way of a raft log."""
+        """Raise SourceError if the KV store shows that it had a Raft log, which is now missing."""
         if RAFT in self.families and was_applied(self.raft_records(APPLY_START, APPLY_END)):
             raise SourceError(
-                f"{self.path}: its raft log (raft-engine/ or raft/ in {data_dir_of(self.path)}) is "
-                "missing, so acknowledged writes may be; say where it is with --raft-dir, or take "
-                "what the kv store has with --raft-log ignore"
+                f"{self.path}: the store's Raft log (raft-engine/ or raft/ in "
+                f"{data_dir_of(self.path)}) is missing, so acknowledged writes may be missing "
+                "too; specify its location with --raft-dir, or read only the KV store with "
+                "--raft-log ignore"
             )

@@ -1,18 +1,18 @@
-"""Chooses each region's replica that has everything, as an election among its voters would.
+"""Selects, for each Region, a replica with all acknowledged writes, by the rule of Raft elections.
 
-A write is acknowledged once the logs of a majority of its region's voters have it. With a majority
-of them available, the log with the greatest (last term, last index) has everything that was
-acknowledged, and all that it has is decided. Logs with the same last term are beginnings of one
-another (raft's log matching): they are decided to their ends, too.
+A write is acknowledged once a quorum (a majority of the Region's voters) has it in the Raft log. If
+a quorum is available, the log with the greatest (last term, last index) has every acknowledged
+write, and all of its entries are treated as committed ("decided"). Logs with the same last term are
+prefixes of one another (Raft's log matching), so they are decided to their ends too.
 
-Which peers vote is in the log itself. So replicas are chosen by what they are before their logs are
-applied, and again by what came of that, until nothing changes (`bkctl.cluster.stores`).
+The set of voters is itself changed by log entries. Replicas are therefore selected before the logs
+are applied, and again afterwards, until nothing changes (`bkctl.cluster.stores`).
 
-A peer that was removed from its store has taken its log with it: it is not available. One that the
-store has not made yet has none, and is. A region that is to be merged into another takes no writes,
-but the other does once it has it: so what it has counts only if the other's log tells that it is
-not merged yet.
-Source: the Raft paper, 5.4; TiKV's components/snap_recovery, which does the same.
+A peer that was removed from its store lost its log, and counts as unavailable. A peer that the
+store has not created yet has no log, and counts as available. The source of a merge accepts no
+writes, but the target does after the merge, so the source is used only if the target's log shows
+that the merge has not happened. Source: the Raft paper, 5.4; TiKV's components/snap_recovery, which
+does the same.
 """
 
 from __future__ import annotations
@@ -26,23 +26,25 @@ from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 
 
 class ReplicaCandidate(Struct, frozen=True):
-    """A region's replica on the store with this number, of those available."""
+    """A Region's replica on one of the available stores; `number` is the store's index."""
 
     number: int
     replica_status: ReplicaStatus
 
     @property
     def log(self) -> tuple[int, int]:
-        """What decides between two logs."""
+        """The (last term, last index) by which Raft logs are ranked."""
         return self.replica_status.last_term, self.replica_status.last_index
 
 
 class Choice(Struct, frozen=True):
-    """What is chosen of one region; `best` is None where no voter's log is available.
+    """The result of replica selection for one Region; `best` is None if no voter's log is
+    available.
 
-    `config` is the newest record of the region available. `lacking` says which voters are not
-    available, if those that are make no majority; `unfit` why `best` cannot be read;
-    `is_troubled` is whether that is as its raft log cannot be applied.
+    `config` is the newest available record of the Region. `decided` are the indexes of the stores
+    whose logs may be applied to the end. `lacking` names the missing voters if there is no quorum.
+    `unfit` is the reason why `best` cannot be read, and `is_troubled` is true if that reason is an
+    error in applying its Raft log.
     """
 
     region_id: int
@@ -55,14 +57,14 @@ class Choice(Struct, frozen=True):
 
     @property
     def has_majority(self) -> bool:
-        """Whether what `best` has is known to be everything."""
+        """Whether a quorum is available, so that `best` has every acknowledged write."""
         return not self.lacking
 
     @property
     def why(self) -> str:
-        """Why this replica, in few words."""
+        """A short explanation of why this replica was selected."""
         if self.best is None:
-            return "no voter's log is available"
+            return "no voter's Raft log is available"
         term, index = self.best.log
         voters = len(self.config.voters)
         if voters == 1:
@@ -75,12 +77,10 @@ class Choice(Struct, frozen=True):
 def choose(
     surveys: Sequence[Sequence[ReplicaStatus]], store_ids: Sequence[int], *, allow_minority: bool
 ) -> dict[int, Choice]:
-    """Choose for each region that any store has a record of, but for those that were merged away.
+    """Select a replica for each Region that any store has a record of, except merged Regions.
 
-    With `allow_minority`, a replica that does not vote will do where none that votes is available.
-
-    `surveys` are what each store has of its replicas, `store_ids` the stores' ids, in the same
-    order.
+    With `allow_minority`, a non-voting replica is used if no voter is available. `surveys` has each
+    store's replica statuses, in the same order as `store_ids`.
     """
     numbers = {store_id: number for number, store_id in enumerate(store_ids)}
     regions: dict[int, list[ReplicaCandidate]] = {}
@@ -93,7 +93,7 @@ def choose(
     for region_id, replicas in regions.items():
         known = [each for each in replicas if each.replica_status.state != "absent"]
         if not known:
-            continue  # a split that is to come makes it, or it is gone
+            continue  # an unapplied split creates the Region, or it no longer exists
         config = max(known, key=_newness).replica_status
         if config.is_merged:
             continue
@@ -102,27 +102,29 @@ def choose(
             choice = _without_voters(choice, replicas)
         found[region_id] = choice
     if not allow_minority:
-        _add_doubts(found, regions)
+        _reject_possibly_merged(found, regions)
     return found
 
 
-def _add_doubts(
+def _reject_possibly_merged(
     found: dict[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> None:
-    """Declare those unfit that may have been merged into others, and what may be in those."""
-    is_more = True
-    while is_more:
-        is_more = False
+    """Mark Regions as unfit if they may already be merged, directly or through
+    a chain of merges.
+    """
+    has_changed = True
+    while has_changed:
+        has_changed = False
         for region_id, choice in found.items():
-            doubt = "" if choice.unfit else _doubt(choice, found, regions)
-            if doubt:
-                found[region_id] = replace(choice, unfit=doubt)
-                is_more = True
+            reason = "" if choice.unfit else _merge_uncertainty(choice, found, regions)
+            if reason:
+                found[region_id] = replace(choice, unfit=reason)
+                has_changed = True
 
 
 def _newness(replica: ReplicaCandidate) -> tuple[int, int, bool, bool]:
     replica_status = replica.replica_status
-    # Of one epoch, a record that says that it is over is the later one.
+    # Within one epoch, a tombstone is the later record.
     return (
         replica_status.version,
         replica_status.conf_ver,
@@ -131,10 +133,10 @@ def _newness(replica: ReplicaCandidate) -> tuple[int, int, bool, bool]:
     )
 
 
-def _doubt(
+def _merge_uncertainty(
     choice: Choice, choices: Mapping[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> str:
-    """Why a region that is to be merged may be merged already; empty if it is known not to be."""
+    """Return why a merging Region may already be merged, or "" if it certainly is not."""
     best = choice.best
     if (
         best is None
@@ -144,19 +146,22 @@ def _doubt(
         return ""
     target_id, version = best.replica_status.merge_target
     target = choices.get(target_id)
-    text = f"it is to be merged into region {target_id}, and may have been:"
+    text = f"the Region may already have been merged into Region {target_id}:"
     if target is None or target.best is None or target.unfit or not target.has_majority:
-        return f"{text} what became of that is not known"
+        return f"{text} the state of the target Region is not known"
     if target.best.replica_status.version <= version:
         return ""
-    # The target has changed since. Had its log merged them, this region were gone on that store.
-    there = any(
+    # The target has changed since. If its log had committed the merge, this Region would be a
+    # tombstone on that store.
+    still_exists = any(
         each.number == target.best.number
         and not each.replica_status.is_gone
         and each.replica_status.state != "absent"
         for each in regions[choice.region_id]
     )
-    return "" if there else f"{text} that has changed since"
+    return (
+        "" if still_exists else f"{text} the target Region has changed since the merge was prepared"
+    )
 
 
 def _choose(
@@ -167,36 +172,39 @@ def _choose(
 ) -> Choice:
     by_number = {replica.number: replica for replica in replicas}
     voters = dict.fromkeys((*config.voters, *config.outgoing))
-    at_hand = [
+    available = [
         store_id
         for store_id in voters
         if (number := numbers.get(store_id)) is not None
-        and (number not in by_number or _counts(by_number[number].replica_status, config, store_id))
+        and (
+            number not in by_number
+            or _is_log_available(by_number[number].replica_status, config, store_id)
+        )
     ]
     logs = [
         replica
-        for store_id in at_hand
+        for store_id in available
         if (replica := by_number.get(numbers[store_id])) is not None
         and replica.replica_status.last_term
         and not replica.replica_status.is_gone
     ]
-    lacking = _lacking(config, at_hand, numbers, by_number)
+    lacking = _describe_missing_quorum(config, available, numbers, by_number)
     if not logs:
         is_troubled = any(replica.replica_status.trouble for replica in replicas)
-        return Choice(region_id, config, None, (), lacking, _no_log(replicas), is_troubled)
+        return Choice(region_id, config, None, (), lacking, _no_log_reason(replicas), is_troubled)
     best = max(logs, key=lambda each: (each.log, each.replica_status.has_data, -each.number))
     decided = tuple(each.number for each in logs if each.log[0] == best.log[0])
-    unfit, is_troubled = _unfit(best.replica_status), bool(best.replica_status.trouble)
+    unfit, is_troubled = _unreadable_reason(best.replica_status), bool(best.replica_status.trouble)
     return Choice(region_id, config, best, decided, lacking, unfit, is_troubled)
 
 
-def _counts(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int) -> bool:
-    """Whether the log of a voter's peer is available, be it one that never had any."""
+def _is_log_available(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int) -> bool:
+    """Return whether a voter counts toward the quorum, which includes a peer not yet created."""
     if replica_status.trouble:
         return False
     if not replica_status.is_gone:
         return True
-    # Either that very peer was removed, or one before it, and this one is not made yet.
+    # The tombstone is either of this peer, or of an earlier one while this peer is not created yet.
     removed = replica_status.peer_on(store_id)
     if removed:
         return removed != config.peer_on(store_id)
@@ -204,29 +212,29 @@ def _counts(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int)
 
 
 def _without_voters(choice: Choice, replicas: Sequence[ReplicaCandidate]) -> Choice:
-    """The choice of the best replica there is, of which nothing is decided by its log."""
-    there = [
+    """Select the readable replica with the newest log, without deciding any of its entries."""
+    readable = [
         each
         for each in replicas
         if each.replica_status.has_data and not each.replica_status.trouble
     ]
-    if not there:
+    if not readable:
         return choice
-    best = max(there, key=lambda each: (each.log, -each.number))
+    best = max(readable, key=lambda each: (each.log, -each.number))
     return replace(choice, best=best, unfit="", is_troubled=False)
 
 
-def _lacking(
+def _describe_missing_quorum(
     config: ReplicaStatus,
-    at_hand: Sequence[int],
+    available: Sequence[int],
     numbers: Mapping[int, int],
     by_number: Mapping[int, ReplicaCandidate],
 ) -> str:
-    """Say which voters are missing for a majority; empty if there is one."""
+    """Describe the voters that are missing for a quorum, or return "" if there is a quorum."""
     for voters in (config.voters, config.outgoing):
-        there = sum(store_id in at_hand for store_id in voters)
-        if voters and there * 2 <= len(voters):
-            missing = [store_id for store_id in voters if store_id not in at_hand]
+        count = sum(store_id in available for store_id in voters)
+        if voters and count * 2 <= len(voters):
+            missing = [store_id for store_id in voters if store_id not in available]
             names = ", ".join(
                 f"{store_id} (its replica was removed)"
                 if (replica := by_number.get(numbers.get(store_id, -1)))
@@ -234,26 +242,35 @@ def _lacking(
                 else str(store_id)
                 for store_id in missing
             )
-            text = f"of its {len(voters)} voters {there} are available, fewer than a majority"
+            text = (
+                f"no Raft quorum: {count} of the Region's {len(voters)} voters are available, "
+                "fewer than a majority"
+            )
             return f"{text}; missing: store {names}"
-    return "" if config.voters else "its record names no voters"
+    return "" if config.voters else "the Region's record lists no voters"
 
 
-def _no_log(replicas: Sequence[ReplicaCandidate]) -> str:
+def _no_log_reason(replicas: Sequence[ReplicaCandidate]) -> str:
     troubled = next((each for each in replicas if each.replica_status.trouble), None)
     if troubled is not None:
         return troubled.replica_status.trouble
-    return "no available store has a replica of it that votes"
+    return "no available store has a voting replica of the Region"
 
 
-def _unfit(replica_status: ReplicaStatus) -> str:
-    """Why a replica with the newest log cannot be read; empty if it can."""
+def _unreadable_reason(replica_status: ReplicaStatus) -> str:
+    """Return why the replica with the newest log cannot be read, or "" if it can."""
     if replica_status.trouble:
         return replica_status.trouble
     if replica_status.has_data:
         return ""
     if replica_status.role == "witness":
-        return "the newest log is a witness's, which holds no data"
+        return "the replica with the newest Raft log is a witness, which holds no data"
     if replica_status.state in ("applying", "unavailable"):
-        return "the replica with the newest log waits for its data (a snapshot is under way)"
-    return f"the replica with the newest log is {replica_status.state} there"
+        return (
+            "the replica with the newest Raft log is waiting for its data (a Raft snapshot "
+            "is in progress)"
+        )
+    return (
+        "the replica with the newest Raft log has no readable data (its state is "
+        f"{replica_status.state})"
+    )

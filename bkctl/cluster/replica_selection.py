@@ -1,6 +1,6 @@
-"""Applies raft logs as far as the choice among replicas decides, until that does not change.
+"""Alternates replica selection and Raft log replay until the selection no longer changes.
 
-What one choice decides ends where peers change: who decides the rest is chosen by the new ones.
+A selection is valid only up to the next membership change; the new voters decide the rest.
 """
 
 from __future__ import annotations
@@ -15,25 +15,27 @@ from bkctl.store.datadir.store_ident import StoreIdent
 
 
 class Candidate(Protocol):
-    """A store in an election, wherever it is: see
-    `bkctl.cluster.raft_apply.replayer.RaftReplayer`."""
+    """A local or remote store that takes part in replica selection.
+
+    See `bkctl.cluster.raft_apply.replayer.RaftReplayer`.
+    """
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        """Who the store is, and where each of its regions stands by its raft log."""
+        """Return the store's identity, and the status of each replica according to its Raft log."""
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the log to the ends that are decided, by region; give what came of each."""
+        """Apply the Raft log, to the end for Regions in `decided`, and return the new statuses."""
 
     def finish(self) -> None:
-        """Nothing more will be decided."""
+        """Flush the applied entries; `apply` is not called again."""
 
 
 Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
-"""Calls a function for each store's number; gives the answers in the same order."""
+"""Calls a function with each store's index, and returns the results in the same order."""
 
 
 class Election:
-    """One election among stores; its choices are what each region is to be read by."""
+    """One offline replica selection among stores, which determines where each Region is read."""
 
     def __init__(
         self,
@@ -42,13 +44,13 @@ class Election:
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),
     ) -> None:
-        """`each` asks all stores for the same thing, one after the other or at once."""
+        """Prepare the selection; `each` calls a function for all stores, in turn or in parallel."""
         self._replayers, self._allow_minority, self._each = replayers, allow_minority, each
-        # By store and region the conf_ver of the peers who decided last.
+        # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
 
     def hold(self) -> dict[int, Choice]:
-        """What is chosen in the end."""
+        """Run the selection, applying the Raft logs, and return the final choice by Region ID."""
         numbers = range(len(self._replayers))
         read = self._each(lambda number: self._replayers[number].read(), numbers)
         idents = [ident for ident, _ in read]
@@ -63,33 +65,39 @@ class Election:
         return choices
 
     def _apply(self, number: int) -> tuple[ReplicaStatus, ...]:
-        decided = {region: told for (own, region), told in self._decided.items() if own == number}
+        decided = {
+            region: conf_ver
+            for (store_index, region), conf_ver in self._decided.items()
+            if store_index == number
+        }
         return self._replayers[number].apply(decided)
 
     def _decide(self, choices: dict[int, Choice]) -> bool:
-        """Take in what is decided; tell whether that is more than before."""
-        is_more = False
+        """Record which logs may be applied to the end, and return whether any of that is new."""
+        has_advanced = False
         for choice in choices.values():
             if not (choice.has_majority or self._allow_minority):
                 continue
             for number in choice.decided:
                 own = number, choice.region_id
                 if self._decided.get(own, -1) < choice.config.conf_ver:
-                    # It only grows, and not beyond what the logs hold: this comes to an end.
+                    # conf_ver only grows, and is bounded by the logs, so the loop terminates.
                     self._decided[own] = choice.config.conf_ver
-                    is_more = True
-        return is_more
+                    has_advanced = True
+        return has_advanced
 
 
 def _check_idents(idents: Sequence[StoreIdent]) -> None:
-    """Raise UsageError unless they are different stores of one cluster."""
+    """Raise UsageError unless the stores are distinct and belong to one cluster."""
     seen: set[int] = set()
     for ident in idents:
         if ident.cluster_id != idents[0].cluster_id:
             raise UsageError(
-                f"the stores are of different clusters ({idents[0].cluster_id} and "
-                f"{ident.cluster_id}); give those of one"
+                f"the stores belong to different clusters ({idents[0].cluster_id} and "
+                f"{ident.cluster_id}); specify stores of only one cluster"
             )
         if ident.store_id in seen and len(idents) > 1:
-            raise UsageError(f"store {ident.store_id} is given twice; give each store once")
+            raise UsageError(
+                f"store {ident.store_id} is specified twice; specify each store only once"
+            )
         seen.add(ident.store_id)

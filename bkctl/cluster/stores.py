@@ -1,7 +1,7 @@
-"""Opens the stores of a cluster, or of a part of it, as one source.
+"""Opens some or all stores of a cluster as one backup source.
 
-Each store is pinned, its logs are replayed, and its raft log is read; then is chosen, region by
-region, whose log counts (`bkctl.cluster.replica_choice`), and applied as far as that decides.
+For each store, it takes a snapshot, replays the WAL and reads the Raft log. It then selects a
+replica for each Region (`bkctl.cluster.replica_choice`), and applies the Raft logs accordingly.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from bkctl.store.open_store import SourceOptions
 _ATTEMPTS = 3
 
 Elect = Callable[[Candidate, RaftSource], None]
-"""Has a store take part in an election that is held elsewhere; its log is applied by that."""
+"""Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
 
 
 class Stores:
-    """A context manager: stores available, each pinned and with its raft log applied.
+    """A context manager for a set of store snapshots with their Raft logs applied.
 
-    `choices` tell of each region which replica counts; None where no choice was asked for, or
-    where there is one store without a raft log.
+    `choices` has the selected replica of each Region. It is None if no selection was requested, or
+    for a single store without a Raft log.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class Stores:
         *,
         allow_minority: bool,
     ) -> None:
-        """With `allow_minority`, the choices are those of the newest logs available."""
+        """Wrap open stores; `allow_minority` accepts Regions that have no Raft quorum."""
         self.choices = choices
         self._allow_minority = allow_minority
         self.sources: tuple[OpenStore, ...] = tuple(sources)
@@ -57,29 +57,29 @@ class Stores:
         self.close()
 
     def close(self) -> None:
-        """Let all stores go; may be called twice."""
+        """Release all stores; may be called twice."""
         for source in self.sources:
             source.close()
 
     @property
     def first(self) -> OpenStore:
-        """The store that was named first: the only one, mostly."""
+        """The first store that was specified, which is usually the only one."""
         return self.sources[0]
 
     @property
     def ident(self) -> StoreIdent:
-        """The store's identity; of several, the cluster's, with no store's id."""
+        """The store's identity; for several stores, the cluster ID with store ID 0."""
         ident = self.first.ident
         return ident if len(self.sources) == 1 else replace(ident, store_id=0)
 
     @property
     def replica_statuses(self) -> tuple[ReplicaStatus, ...]:
-        """Where the only store's regions stand; see `choices` for several."""
+        """The replica statuses of a single store; empty for several stores (see `choices`)."""
         return self.first.replica_statuses if len(self.sources) == 1 else ()
 
     @property
     def is_troubled(self) -> bool:
-        """Whether running stores' logs did not fit together, which another moment may change."""
+        """Whether a running store's Raft log could not be applied, which a new snapshot may fix."""
         return any(
             replica_status.trouble
             for source in self.sources
@@ -94,18 +94,22 @@ class Stores:
 
     @cached_property
     def regions(self) -> ClusterRegions | None:
-        """What the choices come to; None without any."""
+        """The Region map that results from replica selection; None if there was no selection."""
         if self.choices is None:
             return None
         return cluster_regions(self.choices, self.sources, allow_minority=self._allow_minority)
 
     @property
     def is_final(self) -> bool:
-        """Whether nothing can be written to these regions any more: no store of them runs."""
+        """Whether replicas were selected and all stores are stopped, so no more
+        writes can occur.
+        """
         return self.choices is not None and not any(source.is_live for source in self.sources)
 
     def chosen(self) -> dict[int, tuple[int, str]] | None:
-        """By region the id of the store that was chosen, and why; None without a choice."""
+        """Map Region ID to the selected store's ID and the reason; return None
+        without a selection.
+        """
         if self.choices is None:
             return None
         return {
@@ -124,7 +128,7 @@ class Stores:
 
 
 class LocalStores(Stores):
-    """Stores of this machine; `own` are their sources."""
+    """A set of stores on this machine; `own` holds their RaftSource objects."""
 
     def __init__(
         self,
@@ -135,11 +139,11 @@ class LocalStores(Stores):
         allow_minority: bool = False,
         elect: Elect | None = None,
     ) -> None:
-        """Open them; `chooses` is whether the stores' own records say which regions there are.
+        """Open the stores; `chooses` takes the Regions from the stores' own records, by selection.
 
-        With `allow_minority`, the newest log available decides even where fewer than a majority of
-        the voters are. With `elect`, the choice is made by that: there are no `choices` here.
-        Raises UsageError for stores that do not belong together, and what RaftSource raises.
+        With `allow_minority`, the newest available log is used even without a quorum. With `elect`,
+        that function runs the selection, and `choices` stays None. Raise UsageError for stores that
+        do not belong together, and the errors of RaftSource.
         """
         super().__init__((), None, allow_minority=allow_minority)
         self._elect = elect
@@ -173,25 +177,27 @@ class LocalStores(Stores):
 
 
 def options_of(options: Sequence[SourceOptions]) -> list[SourceOptions]:
-    """How stores are opened together: of several, no more is applied than the election decides.
+    """Return the options for opening stores together: several stores apply only committed entries.
 
-    Raises UsageError where their raft logs are to be ignored.
+    Replica selection decides about the rest. Raise UsageError if several stores are combined with
+    --raft-log ignore.
     """
     if len(options) == 1:
         return list(options)
     if any(each.raft_log is RaftLogMode.IGNORE for each in options):
         raise UsageError(
-            "--raft-log ignore cannot go with several stores: their raft logs tell which store's "
-            "replica of a region counts"
+            "--raft-log ignore cannot be used with several stores, because their Raft logs are "
+            "needed to select a replica of each Region; remove the option, or specify a single "
+            "store"
         )
     return [structs.replace(each, raft_log=RaftLogMode.COMMITTED) for each in options]
 
 
 def no_raft_log(path: Path) -> SourceError:
-    """What is wrong with one of several stores that has none."""
+    """Return the error for a store that has no Raft log although replica selection needs it."""
     return SourceError(
-        f"{path}: no raft log was found, without which nobody can tell which store's "
-        "replica of a region counts; give it with its data directory"
+        f"{path}: no Raft log was found, but it is needed to select a replica of each Region; "
+        "specify the store's data directory, which contains raft-engine/ or raft/"
     )
 
 
@@ -203,9 +209,9 @@ def open_stores(
     allow_minority: bool = False,
     elect: Elect | None = None,
 ) -> LocalStores:
-    """Open stores; running ones are pinned again if their logs do not fit together.
+    """Open local stores, retrying with new snapshots if a running store's logs are inconsistent.
 
-    Raises what Stores does.
+    Raise the same errors as LocalStores.
     """
     for attempt in range(_ATTEMPTS):
         stores = LocalStores(
@@ -218,5 +224,5 @@ def open_stores(
 
 
 def open_source(options: SourceOptions) -> RaftSource:
-    """Open one store by itself, as `open_stores` does."""
+    """Open a single store without replica selection, with the retries of `open_stores`."""
     return open_stores([options], chooses=False).own[0]

@@ -1,13 +1,13 @@
-"""Applies the raft log to a kv store: what TiKV does at its start, region by region.
+"""Applies the Raft log to a KV store Region by Region, as TiKV does at startup.
 
     entry      a RaftCmdRequest, or a ConfChange with one in its context; a new leader's is empty
-    command    checked against the region as it is at that moment, or skipped whole
-    writes     puts, deletes, ranges of deletes, ingested SST files: in the kv store (`writes`)
-    admin      what the region is (`admin`): splits make regions, whose logs are applied, too
+    command    checked against the Region's current state, and skipped entirely if it fails
+    writes     puts, deletes, range deletes and SST ingestion (`write_commands`)
+    admin      changes to the Region (`admin_commands`); logs of new Regions are applied too
 
-A merge needs its source to be as far as the target's command says; what the source's own log lacks
-of that, the command carries. Source: TiKV's components/raftstore/src/store/fsm/{apply,peer}.rs,
-maybe_append_merge_entries in peer.rs.
+A merge requires its source Region to have applied the index that the target's command specifies.
+The command carries the entries that the source's own log may be missing. Source: TiKV's
+components/raftstore/src/store/fsm/{apply,peer}.rs, maybe_append_merge_entries in peer.rs.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ _Merge = raft_cmdpb_pb2.CommitMergeRequest
 
 
 class ApplyProgress(Struct):
-    """What came of a region: where it stood, how far its log was applied, and what it is now.
+    """The result of applying one Region's Raft log: its initial position, progress and new state.
 
-    `log_position` is None where there was no log to apply. `trouble` says why not all could be
-    applied that had to be. Up to `agreed`, what was applied is what a merge carried. `through`
-    tells of the entries that were not applied: see `bkctl.cluster.raft_apply.unapplied`.
+    `log_position` is None if there was no log to apply. `trouble` is the error that prevented
+    required entries from being applied. Entries up to index `agreed` match those that a merge
+    carried. `through` is the recovery point that the unapplied entries impose; see
+    `bkctl.cluster.raft_apply.unapplied`.
     """
 
     replica: Replica
@@ -50,31 +51,31 @@ class ApplyProgress(Struct):
     through: int | None = None
 
     def took(self, entry: eraftpb_pb2.Entry) -> None:
-        """Count an entry that was applied."""
+        """Record that an entry was applied."""
         self.replica.applied = entry.index
         self.entries += 1
         self.size += len(entry.data)
 
     @property
     def above(self) -> int:
-        """The entries of the log that were not applied."""
+        """The number of Raft log entries that were not applied."""
         where = self.log_position
         return 0 if where is None else max(0, where.last_index - self.replica.applied)
 
 
 HowFar = Callable[[Replica, LogPosition], int]
-"""Up to which index to apply now; asked again after each command that changes the region."""
+"""Returns the index to apply up to; called again after each command that changes the Region."""
 
 _Steps = Generator[Any, None, None]
-"""Work on one region. Yields such work on others that has to be done before it goes on."""
+"""A generator that processes one Region, and yields work on other Regions that must run first."""
 
 
 class _AbsentError(CorruptionError):
-    """A merge's source is not there, unless a region whose turn is later splits it off."""
+    """A merge's source Region is missing, although a split that is applied later may create it."""
 
 
 class Applier:
-    """Applies the logs of a store's regions."""
+    """An applier of the Raft logs of all Regions of a store."""
 
     def __init__(
         self,
@@ -84,62 +85,64 @@ class Applier:
         passes: Sequence[HowFar],
         find_sst: FindSst,
     ) -> None:
-        """Apply `log` to `kv` as far as each of `passes` says: all regions by the first, and so on.
+        """Prepare to apply `log` to `kv` in `passes`, each of which covers all Regions.
 
-        What is not known to be committed belongs into a later pass than what is: merges among the
-        latter tell which of it counts.
+        Entries that are not known to be committed belong in a later pass than committed ones,
+        because committed merges determine which of them are valid.
         """
         self._log, self._replicas = log, replicas
-        self._how_far, *self._later = passes
+        self._how_far, *self._later_passes = passes
         self._writer = Writer(kv, find_sst)
         self._progress: dict[int, ApplyProgress] = {}
-        self._in_work: set[int] = set()
+        self._in_progress: set[int] = set()
 
     def apply_all(self) -> Iterator[ApplyProgress]:
-        """Apply all regions' logs, and write down what they are then.
+        """Apply the Raft logs of all Regions, and write their new states to the KV store.
 
-        Yields what came of each, in no order; what is wrong with one is in that. One may come
-        again: the last counts. Raises StorageError where the kv store has no room for it,
-        CorruptionError where it is damaged.
+        Yield each Region's progress, including any error, in no particular order. If a Region is
+        yielded twice, the last result is the valid one. Raise StorageError if disk space runs out,
+        and CorruptionError if the KV store is corrupt.
         """
         for replica in self._replicas.at_first():
             region_id = replica.region.id
             if region_id in self._progress:
                 continue
-            self._finish(self._begin(replica))
+            self._run_steps(self._start_region(replica))
             progress = self._progress[region_id]
-            is_done = progress.trouble is None and not (self._later and progress.above)
+            is_done = progress.trouble is None and not (self._later_passes and progress.above)
             if is_done and not progress.entries and not replica.is_changed:
-                # Most regions of a store have nothing to apply: they are not kept.
+                # Most Regions have nothing to apply, so do not keep them in memory.
                 del self._progress[region_id]
-                progress.through = self._through(progress)
+                progress.through = self._recovery_point(progress)
                 yield progress
-        self._apply_made()
-        for how_far in self._later:
+        self._apply_split_regions()
+        for how_far in self._later_passes:
             self._how_far = how_far
             for progress in list(self._progress.values()):
-                self._finish(self._go_on(progress))
-            self._apply_made()
+                self._run_steps(self._continue_apply(progress))
+            self._apply_split_regions()
         for progress in self._progress.values():
             self._replicas.write(progress.replica)
-            progress.through = self._through(progress)
+            progress.through = self._recovery_point(progress)
             yield progress
 
-    def _through(self, progress: ApplyProgress) -> int | None:
+    def _recovery_point(self, progress: ApplyProgress) -> int | None:
         if not progress.above or progress.log_position is None:
             return None
         replica = progress.replica
         first, last = replica.applied + 1, progress.log_position.last_index
         return complete_through(self._log, replica.region.id, first, last)
 
-    def _apply_made(self) -> None:
-        """Apply the logs of regions that splits have made, and so on."""
+    def _apply_split_regions(self) -> None:
+        """Apply the logs of Regions created by splits, and retry merges that
+        were waiting for them.
+        """
         done = -1
         while True:
             while made := self._replicas.made():
                 for replica in made:
                     if replica.region.id not in self._progress:
-                        self._finish(self._begin(replica))
+                        self._run_steps(self._start_region(replica))
             every = self._progress.values()
             waiting = [each for each in every if isinstance(each.trouble, _AbsentError)]
             before, done = done, len(every) + sum(each.entries for each in every)
@@ -148,11 +151,11 @@ class Applier:
             for progress in waiting:
                 progress.trouble = None
             for progress in waiting:
-                self._finish(self._go_on(progress))
+                self._run_steps(self._continue_apply(progress))
 
     @staticmethod
-    def _finish(steps: _Steps) -> None:
-        """Do work, and what it needs to be done before. Merges may need merges, without an end."""
+    def _run_steps(steps: _Steps) -> None:
+        """Run `steps` and the work that it yields, iteratively, as merges may nest to any depth."""
         stack = [steps]
         while stack:
             needed = next(stack[-1], None)
@@ -161,24 +164,24 @@ class Applier:
             else:
                 stack.append(needed)
 
-    def _begin(self, replica: Replica) -> _Steps:
-        """Find where a region stands, and apply its log as far as it goes."""
+    def _start_region(self, replica: Replica) -> _Steps:
+        """Find a Region's log position, and return the steps that apply its log."""
         progress = self._progress[replica.region.id] = ApplyProgress(replica)
         try:
             replica.check_own_peer()
             if replica.has_log:
-                # Of one that takes no entries, too: its log may be the newest there is.
+                # Even for a replica that applies no entries, because its log may be the newest.
                 progress.log_position = find_stand(replica, self._log)
         except CorruptionError as e:
             progress.trouble = e
-        return self._go_on(progress)
+        return self._continue_apply(progress)
 
-    def _go_on(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
-        """Apply a region's log as far as it goes, or as far as its merge needs it."""
+    def _continue_apply(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
+        """Apply a Region's log as far as the current pass allows, or as far as `merge` requires."""
         if progress.trouble is not None or progress.log_position is None:
             return
         region_id = progress.replica.region.id
-        self._in_work.add(region_id)
+        self._in_progress.add(region_id)
         try:
             if merge is None:
                 yield from self._apply_up_to(progress, progress.log_position, None)
@@ -187,30 +190,34 @@ class Applier:
         except CorruptionError as e:
             progress.trouble = e
         finally:
-            self._in_work.discard(region_id)
+            self._in_progress.discard(region_id)
 
     def _apply_up_to(
         self, progress: ApplyProgress, log_position: LogPosition, limit: int | None
     ) -> _Steps:
-        """Apply up to `limit`, or as far as it goes."""
+        """Apply entries up to index `limit`, or as far as the current pass allows if it is None."""
         replica = progress.replica
         end = self._how_far(replica, log_position) if limit is None else limit
         while replica.applied < end and replica.takes_entries:
             region = replica.region
             for entry in self._log.entries(region.id, replica.applied + 1, end + 1):
-                merge = self._take(progress, entry)
+                merge = self._apply_entry(progress, entry)
                 if merge is not None:
                     yield from self._merge(progress, merge, entry)
                 if replica.region is not region:
-                    break  # who decides how far may have changed
+                    break  # the voters, and with them the limit, may have changed
             if limit is None:
                 end = self._how_far(replica, log_position)
 
-    def _take(self, progress: ApplyProgress, entry: eraftpb_pb2.Entry) -> _Merge | None:
-        """Apply an entry, but for one that merges another region: that is given back."""
+    def _apply_entry(self, progress: ApplyProgress, entry: eraftpb_pb2.Entry) -> _Merge | None:
+        """Apply an entry and return None; for a CommitMerge, return its request without applying
+        it.
+        """
         replica = progress.replica
         if entry.index != replica.applied + 1:
-            raise _damage(replica, entry, f"it stands where {replica.applied + 1} should")
+            raise _entry_error(
+                replica, entry, f"the entry with index {replica.applied + 1} was expected here"
+            )
         try:
             command = command_of(entry)
             if command is not None:
@@ -222,11 +229,11 @@ class Applier:
                 else:
                     self._execute_admin(replica, command.admin_request, entry)
         except RejectedError:
-            pass  # as on every other replica
+            pass  # every other replica skips the command too
         except ContradictionError as e:
-            raise _damage(replica, entry, f"it {e}") from None
+            raise _entry_error(replica, entry, f"the command {e}") from None
         except CorruptionError as e:
-            raise _damage(replica, entry, str(e)) from None
+            raise _entry_error(replica, entry, str(e)) from None
         progress.took(entry)
         return None
 
@@ -244,7 +251,7 @@ class Applier:
         elif (change := _CHANGES.get(kind)) is not None:
             change(replica, request)
         elif kind not in _WITHOUT_EFFECT:
-            raise RejectedError("it is of no kind that is known")
+            raise RejectedError(f"unknown Raft admin command type {kind}")
 
     def _split(self, replica: Replica, request: raft_cmdpb_pb2.AdminRequest) -> None:
         for region in admin.split(replica, request, self._replicas.has):
@@ -254,34 +261,44 @@ class Applier:
             )
 
     def _merge(self, progress: ApplyProgress, merge: _Merge, entry: eraftpb_pb2.Entry) -> _Steps:
-        """Apply an entry that merges another region, once that has come as far as it needs."""
+        """Apply a CommitMerge entry after bringing its source Region up to the required index."""
         replica, source_id = progress.replica, merge.source.id
-        if source_id in self._in_work:
-            raise _damage(replica, entry, f"it merges region {source_id}, which waits for it")
+        if source_id in self._in_progress:
+            raise _entry_error(
+                replica,
+                entry,
+                f"the command merges Region {source_id}, which waits for this Region in turn",
+            )
         if source_id not in self._progress:
             found = self._replicas.load(source_id)
             if found is None:
                 raise _AbsentError(
-                    str(_damage(replica, entry, f"it merges region {source_id}, not on this store"))
+                    str(
+                        _entry_error(
+                            replica,
+                            entry,
+                            f"the command merges Region {source_id}, which is not on this store",
+                        )
+                    )
                 )
-            yield self._begin(found)
+            yield self._start_region(found)
         source = self._progress[source_id]
-        yield self._go_on(source, merge)
+        yield self._continue_apply(source, merge)
         if source.trouble is not None:
             raise type(source.trouble)(str(source.trouble))
         try:
             admin.commit_merge(replica, source.replica, merge)
         except ContradictionError as e:
-            raise _damage(replica, entry, f"it {e}") from None
+            raise _entry_error(replica, entry, f"the command {e}") from None
         progress.took(entry)
 
     def _catch_up(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> _Steps:
-        """Bring a merge's source as far as the merge says, by its own log and what that carries.
+        """Apply a merge source's entries up to the merge's commit index.
 
-        What the merge carries counts from the first entry of it on, but for what is known to be
-        committed: that is the same.
+        The entries that the merge carries take precedence over the source's own log, except for
+        those known to be committed, which are identical.
         """
         replica, carried = progress.replica, merge.entries
         if carried:
@@ -294,7 +311,7 @@ class Applier:
             yield from self._apply_up_to(progress, log_position, own)
         for entry in carried:
             if entry.index == replica.applied + 1 and entry.index <= merge.commit:
-                needed = self._take(progress, entry)
+                needed = self._apply_entry(progress, entry)
                 if needed is not None:
                     yield from self._merge(progress, needed, entry)
                 progress.agreed = replica.applied
@@ -304,22 +321,31 @@ class Applier:
         if replica.applied < merge.commit:
             region_id = replica.region.id
             raise CorruptionError(
-                f"[region {region_id}] its entries up to {merge.commit} are committed, as another "
-                f"region merges it, and the raft log lacks those from {replica.applied + 1} on; "
+                f"[region {region_id}] cannot apply a Region merge: entries up to {merge.commit} "
+                f"are committed, but the Raft log is missing those from {replica.applied + 1} on; "
                 "back up another replica"
             )
 
     def _check_agreed(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> None:
-        """Raise CorruptionError if others were applied already than those that a merge carries."""
+        """Raise CorruptionError if an already applied entry differs from the
+        one a merge carries.
+        """
         replica = progress.replica
         known = max(log_position.commit, log_position.applied, progress.agreed)
         for entry in merge.entries:
             if known < entry.index <= replica.applied and (
                 self._log.term_of(replica.region.id, entry.index) != entry.term
             ):
-                raise _damage(replica, entry, "another was applied, which never was committed")
+                raise _entry_error(
+                    replica,
+                    entry,
+                    (
+                        "a different entry, which was never committed, was already applied at "
+                        "this index"
+                    ),
+                )
 
 
 _CHANGES: dict[int, Callable[[Replica, Any], None]] = {
@@ -341,7 +367,7 @@ _WITHOUT_EFFECT = frozenset(
 )
 
 
-def _damage(replica: Replica, entry: eraftpb_pb2.Entry, what: str) -> CorruptionError:
+def _entry_error(replica: Replica, entry: eraftpb_pb2.Entry, what: str) -> CorruptionError:
     return CorruptionError(
-        f"[region {replica.region.id}] the raft log's entry {entry.index} cannot be applied: {what}"
+        f"[region {replica.region.id}] Raft log entry {entry.index} cannot be applied: {what}"
     )

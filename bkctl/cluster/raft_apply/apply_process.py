@@ -1,13 +1,13 @@
-"""The process that pins a store's raft log and applies it to the view of its kv store.
+"""Implements the subprocess that snapshots a store's Raft log and applies it to the store snapshot.
 
-What is in either may make RocksDB crash, or be made to take memory: it is not the process that has
-to tell of it. Requests come in this order, ApplyLog any number of times, each other one once:
+Corrupt data could crash RocksDB or exhaust memory, so this runs apart from the process that must
+report the failure. Requests arrive in this order, each once except for ApplyLog:
 
-    PinLog     the log's files are opened; it has them as they are now
-    ReadLog    the write-ahead logs are replayed, and the raft log is read through; if asked for,
-               the store's StoreIdent comes back, and the status of each region, in batches
-    ApplyLog   the raft log is applied, as far as asked for; the statuses come back
-    Finish     all of it is made to last
+    PinLog     open the Raft log's files, which fixes their current state
+    ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
+               the status of each Region, in batches
+    ApplyLog   apply the Raft log as far as requested, and return the statuses
+    Finish     flush all changes to SST files
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ if TYPE_CHECKING:
     from bkctl.store.encryption.dictionary import AtRest, AtRestPlace
 
 _BATCH = 1024
-# Room in memory for a copy of the log of an encrypted store that is running.
+# Memory for a copy of the Raft log of a running, encrypted store.
 _COPY_BYTES = 64 << 20
 
 
 class PinLog(Struct, frozen=True):
-    """Asks to pin the log at `place`; see `pin_raft_log`. `at_rest` is for encrypted files."""
+    """A request to snapshot the Raft log (see `pin_raft_log`); `at_rest` is for encrypted files."""
 
     place: EnginePlace | RocksPlace
     folder: Path
@@ -58,10 +58,11 @@ class PinLog(Struct, frozen=True):
 
 
 class ReadLog(Struct, frozen=True):
-    """Asks to read it, for the RocksDB in `folder`, of the store in `source`.
+    """A request to read the Raft log for the store snapshot in `folder` of the store in `source`.
 
-    `imports` is where the store keeps SST files that are to be ingested. With `salvages`, the
-    store's identity may be lost: it is `store_id` then, if that is given.
+    `imports` is the store's directory of SST files to ingest. `tells` requests the store's identity
+    and Region statuses. With `salvages`, the identity record may be lost; `store_id`, if specified,
+    is used instead.
     """
 
     folder: Path
@@ -73,10 +74,10 @@ class ReadLog(Struct, frozen=True):
 
 
 class ApplyLog(Struct, frozen=True):
-    """Asks to apply it: logs that are `decided` to their ends, others by `mode`.
+    """A request to apply the Raft log: to its end for Regions in `decided`, otherwise by `mode`.
 
-    `decided` has by region's id the conf_ver of the peers who decide. Once a log makes it greater,
-    it is others' turn to.
+    `decided` maps a Region ID to the conf_ver of the voters that the decision is based on. It no
+    longer holds once an entry increases conf_ver.
     """
 
     mode: RaftLogMode
@@ -84,25 +85,25 @@ class ApplyLog(Struct, frozen=True):
 
 
 class Finish(Struct, frozen=True):
-    """Asks to write everything down."""
+    """A request to flush all changes and close the store snapshot."""
 
 
 class Applying:
-    """What the process does."""
+    """The request handler of the subprocess that applies the Raft log."""
 
     def __init__(self) -> None:
         self._pinned: PinnedRaftLog | None = None
-        self._read: _Read | None = None
+        self._read: _OpenLog | None = None
         self._at_rest: AtRest | None = None
         self._memory: PrivateFolder | None = None
 
     def __call__(self, request: PinLog | ReadLog | ApplyLog | Finish) -> Iterator[Any]:
-        """Do what is asked for; see the requests."""
+        """Handle one request, and yield its answers."""
         if isinstance(request, PinLog):
             self._pinned = self._pin(request)
         elif isinstance(request, ReadLog):
             assert self._pinned is not None
-            self._read = _Read(request, self._pinned, self._at_rest)
+            self._read = _OpenLog(request, self._pinned, self._at_rest)
             if request.tells:
                 yield self._read.ident
                 yield from _in_batches(self._read.survey())
@@ -124,7 +125,7 @@ class Applying:
             from bkctl.store.encryption.dictionary import AtRest
 
             place = request.at_rest
-            # Its warnings were given by who opened the store.
+            # The process that opened the store has already reported these warnings.
             self._at_rest = AtRest(
                 place.folder, place.db_dir, place.master_key, lambda message: None
             )
@@ -149,12 +150,13 @@ def pin_raft_log(
     point_in_time: bool = False,
     open_file: OpenFile = PlainFile,
 ) -> PinnedRaftLog:
-    """Pin the raft log at `place` as it is now, after the kv store: it has what that lacks.
+    """Snapshot the Raft log at `place`; call this after snapshotting the KV store, so no write is
+    missed.
 
-    `folder` is a private one, for temporary files; `is_live` is whether a process has the store
-    open. `point_in_time` takes what lies before a damage at the log's end, as TiKV would.
-    `open_file` opens raft-engine's files. Raises SourceError for what cannot be read,
-    CorruptionError for what is missing or damaged, StorageError where `folder` has no room.
+    `folder` is a private directory for temporary files, and `is_live` says whether a process has
+    the store open. `point_in_time` keeps the data before corruption at the end of the log, as TiKV
+    does. `open_file` opens Raft Engine's files. Raise SourceError for unreadable files,
+    CorruptionError for missing or corrupt ones, and StorageError if `folder` runs out of space.
     """
     if isinstance(place, EnginePlace):
         return PinnedRaftEngine(
@@ -166,14 +168,14 @@ def pin_raft_log(
     layout = locate(place.path, place.wal_dir)
     if open_file is not PlainFile or layout.at_rest is not None:
         raise SourceError(
-            f"{place.path}: the raft log of a store that is encrypted at rest is in a RocksDB, "
-            "which bkctl reads only plain; --raft-log ignore takes what the kv store has"
+            f"{place.path}: cannot read a Raft log that is kept in RocksDB and encrypted at rest; "
+            "use --raft-log ignore to read only the data in the KV store"
         )
     return PinnedRaftRocks(layout, folder, point_in_time=point_in_time)
 
 
 def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
-    """Open a file of raft-engine's that may be encrypted; OSError where it is gone."""
+    """Open a possibly encrypted Raft Engine file; raise OSError if it no longer exists."""
     try:
         return at_rest.open(path)
     except StorageError:
@@ -181,8 +183,8 @@ def _open_encrypted(at_rest: AtRest, path: Path) -> LogFileReader:
         raise
 
 
-class _Read:
-    """A raft log that is read, and the kv store that it is for."""
+class _OpenLog:
+    """An open Raft log and the KV store to apply it to."""
 
     def __init__(self, request: ReadLog, pinned: PinnedRaftLog, at_rest: AtRest | None) -> None:
         self.kv = _open_kv(request, at_rest)
@@ -195,14 +197,14 @@ class _Read:
         return Replicas(self.kv, self.ident.store_id)
 
     def survey(self) -> Iterator[ApplyProgress]:
-        """What each region is by the kv store, and where it stands; nothing is applied."""
+        """Yield each Region's current state and log position, without applying anything."""
         seen: set[int] = set()
         for replica in self._replicas().at_first():
             seen.add(replica.region.id)
             yield self._position(replica) if replica.has_log else ApplyProgress(replica)
         for region_id in self._log.region_ids():
             if region_id not in seen:
-                # The kv store has nothing of it yet: a split is to come.
+                # The KV store has no record of this Region yet; an unapplied split creates it.
                 region = metapb_pb2.Region(id=region_id)
                 progress = self._position(Replica(region, self.ident.store_id))
                 where = progress.log_position
@@ -216,14 +218,18 @@ class _Read:
             return ApplyProgress(replica, trouble=e)
 
     def apply(self, request: ApplyLog) -> Iterator[ApplyProgress]:
-        """Apply as far as asked for."""
+        """Apply the Raft log as far as requested, and yield each Region's progress."""
         find = functools.partial(_find_sst, self._imports)
-        passes = tuple(_deciding(usual, request.decided) for usual in _PASSES[request.mode])
+        passes = tuple(
+            _with_decided_regions(usual, request.decided) for usual in _PASSES[request.mode]
+        )
         return Applier(self.kv, self._log, self._replicas(), passes, find).apply_all()
 
 
-def _deciding(usual: HowFar, decided: Mapping[int, int]) -> HowFar:
-    """As far as `usual` says, but for those regions of which all of the log is decided."""
+def _with_decided_regions(usual: HowFar, decided: Mapping[int, int]) -> HowFar:
+    """Wrap the limit `usual` so that the logs of the Regions in `decided` are
+    applied to the end.
+    """
 
     def how_far(replica: Replica, log_position: LogPosition) -> int:
         region = replica.region
@@ -256,20 +262,22 @@ def _ident(kv: KvStore, request: ReadLog) -> StoreIdent:
 
 
 def _restored_ident(kv: KvStore, request: ReadLog) -> StoreIdent:
-    """Put the record back, as far as the store's regions tell it; the cluster's id is lost.
+    """Rebuild a lost StoreIdent record from the store's Regions; the cluster ID cannot be
+    recovered.
 
-    Each region has a peer on the store. Where that is true of several, it has to be given which of
-    them it is: CorruptionError without it.
+    The store is the one on which every Region has a peer. Raise CorruptionError if that is
+    ambiguous and no store ID was specified.
     """
     replicas = (each for each in Replicas(kv, 0).at_first() if each.state != TOMBSTONE)
     stores = ({peer.store_id for peer in replica.region.peers} for replica in replicas)
     found = functools.reduce(set.intersection, stores, next(stores, set()))
     store_id = request.store_id or (found.pop() if len(found) == 1 else 0)
     if not store_id:
-        either = ", ".join(map(str, sorted(found)[:8])) or "none its regions tell"
+        candidates = ", ".join(map(str, sorted(found)[:8])) or "none"
         raise CorruptionError(
-            f"{request.source}: which store this is stood in a damaged file; say it with "
-            f"--store-id (by its regions: {either})"
+            f"{request.source}: cannot determine the store ID, because its record was in a "
+            "corrupt file; specify it with --store-id (candidates from the store's Regions: "
+            f"{candidates})"
         )
     record = raft_serverpb_pb2.StoreIdent(store_id=store_id)
     kv.put("default", IDENT_KEY, record.SerializeToString())
@@ -283,8 +291,8 @@ def _check_same_store(log: RaftLog, own: StoreIdent, source: Path) -> None:
     other = parse_store_ident(value, log.path)
     if (other.cluster_id, other.store_id) != (own.cluster_id, own.store_id):
         raise CorruptionError(
-            f"{log.path}: the raft log is of store {other.store_id} of cluster {other.cluster_id}, "
-            f"{source} of store {own.store_id} of cluster {own.cluster_id}"
+            f"{log.path}: the Raft log belongs to store {other.store_id} of cluster "
+            f"{other.cluster_id}, but {source} is store {own.store_id} of cluster {own.cluster_id}"
         )
 
 
@@ -294,7 +302,7 @@ def _find_sst(imports: Path, name: str) -> Path | None:
 
 
 def _committed(replica: Replica, log_position: LogPosition) -> int:
-    # Nobody can outvote it: what its log has will be committed.
+    # A sole voter cannot be outvoted, so every entry in its log will be committed.
     return log_position.last_index if replica.is_sole_voter else log_position.commit
 
 

@@ -1,8 +1,9 @@
-"""A view of an encrypted store, to which the raft log is applied with nothing plain on a disk.
+"""Applies the Raft log to a snapshot of an encrypted store without writing plaintext to disk.
 
-RocksDB cannot open such a view. So writes are gathered in memory, and every so often are made a
-piece of a write-ahead log, which RocksDB replays in memory into a file that is encrypted into the
-view (`bkctl.store.snapshot.encrypted_writer`). Reads see the view, and what is gathered over it.
+RocksDB cannot open such a snapshot. Writes are therefore buffered in memory and periodically turned
+into a WAL chunk, which RocksDB replays in memory; the resulting file is encrypted and added to the
+snapshot (`bkctl.store.snapshot.encrypted_writer`). Reads see the buffered writes on top of the
+snapshot.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, LogPiece
 from bkctl.store.snapshot.wal_replay import flush_here
 
-_PIECE = 8 << 20
+_BUFFER_BYTES = 8 << 20
 _RECORD_BYTES = 100
 _TAKEN = 1024
 _PUT, _DELETE = b"\x05", b"\x04"
@@ -31,12 +32,14 @@ _SEQUENCE_SIZE, _COUNT_SIZE = 8, 4
 
 
 class EncryptedKv:
-    """The KvStore of an encrypted view; `finish` tells the view's own process what was added."""
+    """The KvStore for an encrypted store snapshot; `finish` reports the added
+    files to its owner.
+    """
 
     def __init__(self, db_dir: Path, source: Path, open_file: Callable[[Path], FileReader]) -> None:
-        """Open the view; `source` is the store's own folder, for messages.
+        """Open the store snapshot; `source` is the store's own directory, for messages.
 
-        `open_file` opens any file of the store. Raises CorruptionError where the view is damaged.
+        `open_file` opens any file of the store. Raise CorruptionError if the snapshot is corrupt.
         """
         self._db_dir, self._source, self._open_file = db_dir, source, open_file
         self._files = ViewFiles(db_dir)
@@ -61,7 +64,7 @@ class EncryptedKv:
             self.delete(family, key)
 
     def ingest(self, family: str, path: Path, name: str) -> None:
-        """The file's records are put one by one."""
+        """Ingest an SST file by writing its key-value pairs one by one."""
         with self._open_file(path) as reader:
             check_sound(reader, f"import/{name}")
             for key, value in SstReader(reader, f"import/{name}").entries():
@@ -70,7 +73,7 @@ class EncryptedKv:
     def records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The records are those of the moment in which the first is asked for."""
+        """Yield the key-value pairs in a range, as of the start of the iteration."""
         pending = self._pending_of(family)
         if end_key == start_key + b"\0":
             found = self._get(family, start_key)
@@ -82,10 +85,10 @@ class EncryptedKv:
         ordered = self._sorted[family]
         first, stop = bisect_left(ordered, start_key), bisect_left(ordered, end_key)
         over = [(key, pending[key]) for key in ordered[first:stop]]
-        yield from _overlaid(self._below(family, start_key, end_key), over)
+        yield from _overlaid(self._stored_records(family, start_key, end_key), over)
 
     def finish(self) -> None:
-        self._write_piece()
+        self._flush_buffer()
         self._database.close()
         added = {
             name: key for name, key in self._files.keys.items() if (name, key) not in self._before
@@ -96,7 +99,7 @@ class EncryptedKv:
         pending = self._pending_of(family)
         return pending[key] if key in pending else self._database.get(family, key)
 
-    def _below(
+    def _stored_records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
         scan = self._database.scan(family, start_key, end_key)
@@ -107,20 +110,22 @@ class EncryptedKv:
         try:
             return self._pending[family]
         except KeyError:
-            raise CorruptionError(f"{self._source}: it has no column family {family!a}") from None
+            raise CorruptionError(
+                f"{self._source}: the store has no column family {family!a}"
+            ) from None
 
     def _write(self, family: str, key: bytes, value: bytes | None) -> None:
         pending = self._pending_of(family)
         if key not in pending:
             self._sorted.pop(family, None)
         pending[key] = value
-        # Of a key written again and again, each time counts: memory is bounded all the same.
+        # Overwrites are counted again, which overestimates but still bounds memory.
         self._size += len(key) + len(value or b"") + _RECORD_BYTES
-        if self._size >= _PIECE:
-            self._write_piece()
+        if self._size >= _BUFFER_BYTES:
+            self._flush_buffer()
 
-    def _write_piece(self) -> None:
-        """Have what was gathered written into the view."""
+    def _flush_buffer(self) -> None:
+        """Write the buffered changes to the store snapshot."""
         state = self._writer.state
         batch, count = bytearray(), 0
         for family, pending in self._pending.items():
@@ -136,9 +141,9 @@ class EncryptedKv:
         if not count:
             return
         head = (state.last_sequence + 1).to_bytes(_SEQUENCE_SIZE, "little")
-        whole = head + count.to_bytes(_COUNT_SIZE, "little") + batch
+        write_batch = head + count.to_bytes(_COUNT_SIZE, "little") + batch
         log = max([*state.known_numbers, *(family.log_number for family in state.family_logs)]) + 1
-        piece = LogPiece({log: [whole]}, len(whole))
+        piece = LogPiece({log: [write_batch]}, len(write_batch))
         files, last = self._writer.replay(piece, lambda folder: flush_here(folder, self._source))
         self._writer.add(files, max(last, state.last_sequence + count))
         self._database = self._open()
@@ -146,7 +151,7 @@ class EncryptedKv:
     def _open(self) -> EncryptedDatabase:
         tables = Tables(self._db_dir, self._files)
         database = EncryptedDatabase(self._db_dir, self._source, tables)
-        # What is read of it may go on when there is a newer one.
+        # A scan of this database may continue after a newer one is opened.
         weakref.finalize(database, tables.close)
         return database
 
@@ -154,7 +159,9 @@ class EncryptedKv:
 def _overlaid(
     below: Iterator[tuple[bytes, bytes]], over: list[tuple[bytes, bytes | None]]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Records with others over them, in which None is a deletion; both are in key order."""
+    """Merge the sorted changes `over`, in which None is a deletion, into the
+    sorted pairs `below`.
+    """
     place = 0
     for key, value in below:
         while place < len(over) and over[place][0] < key:

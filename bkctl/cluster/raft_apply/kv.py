@@ -1,7 +1,7 @@
-"""The kv store as the raft log is applied to it: what may be read and written.
+"""Defines the reads and writes that applying a Raft log needs from the KV store.
 
-Keys are data keys, families those of TiKV. Writes count, and can be read, once `flush` or a later
-read has taken them in.
+Keys are data keys, and column families are TiKV's. Writes may be buffered, but a later read sees
+them.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from typing import Protocol
 
 
 class KvStore(Protocol):
-    """What a raft log is applied to. Raises CorruptionError, StorageError."""
+    """The KV store that a Raft log is applied to; methods raise CorruptionError or StorageError."""
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
-        """Put a record."""
+        """Write a key-value pair."""
 
     def delete(self, family: str, key: bytes) -> None:
-        """Delete a record."""
+        """Delete a key."""
 
     def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
-        """Delete all records of `[start_key, end_key)`."""
+        """Delete all keys in `[start_key, end_key)`."""
 
     def ingest(self, family: str, path: Path, name: str) -> None:
-        """Take in the SST file at `path`, whose `name` is for messages, over all that is there."""
+        """Ingest the SST file at `path`, overriding existing keys; `name` is for messages."""
 
     def records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The records of `[start_key, end_key)`, in key order."""
+        """Yield the key-value pairs in `[start_key, end_key)`, in key order."""
 
     def finish(self) -> None:
-        """Make all that was written last, and close."""
+        """Persist all writes and close the store."""

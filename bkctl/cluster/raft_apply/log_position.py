@@ -1,7 +1,7 @@
-"""Where each region's replica stands: applied, committed, logged; and whether that fits together.
+"""Finds a replica's applied, commit and last log index, and checks that they are consistent.
 
-The kv store has what was applied (`replicas`), the raft log its RaftLocalState and the entries. The
-checks are those that TiKV makes at its start; where one fails, it does not start. Source: TiKV's
+The KV store has the apply state (`stored_replicas`); the Raft log has the RaftLocalState and the
+entries. TiKV makes the same checks at startup, and refuses to start if one fails. Source: TiKV's
 components/raftstore/src/store/entry_storage.rs.
 """
 
@@ -16,9 +16,9 @@ from bkctl.errors import CorruptionError
 
 
 class LogPosition(Struct, frozen=True):
-    """Indexes and terms of one replica. `commit` is what is known to be committed.
+    """The Raft indexes and terms of one replica; `commit` is the last index known to be committed.
 
-    `last_term` is the last entry's, `term` the peer's own; both are 0 where nothing tells.
+    `last_term` is the last entry's term and `term` the peer's current term; both are 0 if unknown.
     """
 
     applied: int
@@ -29,23 +29,25 @@ class LogPosition(Struct, frozen=True):
 
 
 def initial_apply_state() -> raft_serverpb_pb2.RaftApplyState:
-    """That of a region which a split made."""
+    """Return the RaftApplyState of a Region that a split has just created."""
     state = raft_serverpb_pb2.RaftApplyState(applied_index=RAFT_INIT_LOG_INDEX)
     state.truncated_state.index = state.truncated_state.term = RAFT_INIT_LOG_INDEX
     return state
 
 
 def find_stand(replica: Replica, log: RaftLog) -> LogPosition:
-    """Where a replica stands by its kv store and its raft log.
+    """Return a replica's log position, from its apply state and its Raft log.
 
-    Raises CorruptionError, in TiKV's words, where the two do not fit together: writes are lost.
+    Raise CorruptionError, in TiKV's words, if the two are inconsistent, which means lost writes.
     """
     region_id = replica.region.id
     apply_state = replica.apply_state
     raft_state = log.raft_local_state(region_id)
     if raft_state is None:
         if max(apply_state.applied_index, apply_state.commit_index) > RAFT_INIT_LOG_INDEX:
-            raise _lost(region_id, f"raft state doesn't exist, at apply index {replica.applied}")
+            raise _inconsistency_error(
+                region_id, f"raft state doesn't exist, at apply index {replica.applied}"
+            )
         initial = RAFT_INIT_LOG_INDEX
         return LogPosition(replica.applied, initial, initial, initial, initial)
     last_index, hard_state = raft_state.last_index, raft_state.hard_state
@@ -53,25 +55,27 @@ def find_stand(replica: Replica, log: RaftLog) -> LogPosition:
     if commit < apply_state.commit_index:
         recorded = apply_state.commit_index
         if log.term_of(region_id, recorded) != apply_state.commit_term:
-            raise _lost(region_id, f"log at recorded commit index {recorded} doesn't exist")
+            raise _inconsistency_error(
+                region_id, f"log at recorded commit index {recorded} doesn't exist"
+            )
         commit = recorded
     if commit > last_index:
-        raise _lost(region_id, f"commit index {commit} > last index {last_index}")
+        raise _inconsistency_error(region_id, f"commit index {commit} > last index {last_index}")
     if hard_state.term < apply_state.commit_term:
-        raise _lost(region_id, "term of raft state < commit term of apply state")
+        raise _inconsistency_error(region_id, "term of raft state < commit term of apply state")
     last_term = _term_at(log, region_id, last_index, apply_state)
     if last_term is None:
-        raise _lost(region_id, f"entry at {last_index} doesn't exist")
+        raise _inconsistency_error(region_id, f"entry at {last_index} doesn't exist")
     applied = replica.applied
     if applied <= last_index and _term_at(log, region_id, applied, apply_state) is None:
-        raise _lost(region_id, f"entry at apply index {applied} doesn't exist")
+        raise _inconsistency_error(region_id, f"entry at apply index {applied} doesn't exist")
     return LogPosition(applied, commit, last_index, last_term, hard_state.term)
 
 
 def _term_at(
     log: RaftLog, region_id: int, index: int, apply_state: raft_serverpb_pb2.RaftApplyState
 ) -> int | None:
-    """The term of an entry, or of the last one that was compacted; None if nobody knows it."""
+    """Return the term of an entry, which may be the last compacted one, or None if unknown."""
     if index == RAFT_INIT_LOG_INDEX:
         return RAFT_INIT_LOG_INDEX
     truncated = apply_state.truncated_state
@@ -80,9 +84,9 @@ def _term_at(
     return log.term_of(region_id, index)
 
 
-def _lost(region_id: int, what: str) -> CorruptionError:
+def _inconsistency_error(region_id: int, what: str) -> CorruptionError:
     return CorruptionError(
-        f"[region {region_id}] {what}, may lose data: the kv store and the raft log do not fit "
-        "together (TiKV refuses to start so); back up another replica, or what the kv store has "
-        "with --raft-log ignore"
+        f"[region {region_id}] {what}, may lose data: the KV store and the Raft log are "
+        "inconsistent (TiKV would refuse to start); back up another replica, or read only the KV "
+        "store with --raft-log ignore"
     )

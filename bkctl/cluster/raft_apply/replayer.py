@@ -1,6 +1,6 @@
-"""Replays a store's raft log into a view, after the write-ahead logs: what TiKV does at its start.
+"""Replays a store's WAL and then its Raft log into a store snapshot, as TiKV does at startup.
 
-It loads neither RocksDB nor what reads a raft log: the process that it starts does.
+Only the subprocess that this module starts loads RocksDB and the Raft log readers.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 
 class RaftReplayer(Replayer):
-    """Replays raft logs, too; `replica_statuses` are those of the regions, once it has replayed.
+    """A replayer that applies the Raft log as well as the WAL, and sets `replica_statuses`.
 
-    `place` is where the raft log is, None where there is none or it is to be ignored. One that is
-    led is asked to `read`, to `apply` any number of times, and to `finish`.
+    `place` is the Raft log's location, or None if there is no Raft log or it is ignored. With
+    `is_led`, the caller drives the replay: `read`, then `apply` any number of times, then `finish`.
     """
 
     def __init__(
@@ -41,7 +41,9 @@ class RaftReplayer(Replayer):
         is_led: bool = False,
         is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`options` say how to read the log, and where it is if not beside the kv store."""
+        """Prepare a replay; `options` say how to read the Raft log and may
+        override its location.
+        """
         self._options = options
         self._is_cancelled = is_cancelled
         self._helper = Helper(_make, "raft", is_cancelled)
@@ -54,7 +56,10 @@ class RaftReplayer(Replayer):
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
 
     def start(self, layout: StoreLayout) -> None:
-        """Raises SourceError where there are two raft logs, or none at the place given."""
+        """Locate the Raft log and start the subprocess.
+
+        Raise SourceError if there are two Raft logs, or none at the specified location.
+        """
         self._source = layout.db_dir
         self._at_rest = None if layout.at_rest is None else layout.at_rest.place
         self._data_dir = data_dir_of(layout.db_dir)
@@ -84,25 +89,25 @@ class RaftReplayer(Replayer):
         self.finish()
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        """Replay the store's own logs, and read the raft log: who it is, where each region stands.
+        """Replay the WAL and read the Raft log; return the store's identity and replica statuses.
 
-        There is a raft log (`place`), and `folder` is the view's, within its `replaying`.
+        Requires a Raft log (`place`), and `folder` set to the snapshot's `replaying` directory.
         """
         ident, *batches = self._read(tells=True)
         return ident, tuple(chain.from_iterable(batches))
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the raft log, see ApplyLog for what is `decided`; give what came of each region."""
+        """Apply the Raft log and return each replica's status; see ApplyLog for `decided`."""
         from bkctl.cluster.raft_apply.apply_process import ApplyLog
 
         batches = self._ask(ApplyLog(self._options.raft_log, decided or {}))
-        # Of a region that comes again, the last counts.
+        # If a Region is reported twice, the last status wins.
         found = {each.region_id: each for each in chain.from_iterable(batches)}
         self.replica_statuses = tuple(found.values())
         return self.replica_statuses
 
     def finish(self) -> None:
-        """Have all of it written into SST files of the view."""
+        """Flush all changes to SST files in the store snapshot, and stop the subprocess."""
         from bkctl.cluster.raft_apply.apply_process import Finish
 
         self._ask(Finish())
@@ -126,12 +131,12 @@ class RaftReplayer(Replayer):
             if e.is_crash:
                 raise store_died(self._source, e) from None
             raise WorkerDiedError(
-                f"{self._source}: the process that applies the raft log ended: {e}"
+                f"{self._source}: the process that applies the Raft log exited unexpectedly: {e}"
             ) from None
 
 
 def data_dir_of(db_dir: Path) -> Path:
-    """The data directory of a store, whose kv RocksDB is in `db_dir`."""
+    """Return the data directory of the store whose KV RocksDB is in `db_dir`."""
     return db_dir.parent if db_dir.name == "db" else db_dir
 
 

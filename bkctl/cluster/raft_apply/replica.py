@@ -1,7 +1,7 @@
-"""One region's replica on a store, as commands of the raft log change it.
+"""Models one Region's replica on a store while Raft commands change it.
 
-Checks and changes are TiKV's own: a command that does not pass a check has no effect at all.
-Sources: TiKV's components/raftstore/src/store/{util.rs,fsm/apply.rs}.
+The checks and changes are the same as TiKV's: a command that fails a check has no effect. Sources:
+TiKV's components/raftstore/src/store/{util.rs,fsm/apply.rs}.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MERGING = raft_serverpb_pb2.Merging
 UNAVAILABLE = raft_serverpb_pb2.Unavailable
 
 RAFT_INIT_LOG_INDEX = 5
-"""The index, and the term, at which the log of a region that a split made begins."""
+"""The initial log index and term of a Region created by a split."""
 
 _FLASHBACK_FLAG = 0b1000  # WriteBatchFlags::FLASHBACK
 # By kind of admin command: whether the epoch's version, and its conf_ver, are compared.
@@ -38,18 +38,18 @@ _FLASHBACKS = (raft_cmdpb_pb2.PrepareFlashback, raft_cmdpb_pb2.FinishFlashback)
 
 
 class RejectedError(Exception):
-    """A command that TiKV skips, without any effect; the text says why."""
+    """A command that TiKV skips without any effect; the message gives the reason."""
 
 
 class ContradictionError(Exception):
-    """A command that TiKV does not survive on such a state; the text says what it does."""
+    """A command that would crash TiKV in this state; the message continues "the command ..."."""
 
 
 class Replica(Struct):
-    """A region's state on this store.
+    """A Region's state on this store.
 
-    `applied` is the index of the last entry whose effect is in the kv store; `apply_state` is the
-    record of it, whose applied index may be older.
+    `applied` is the index of the last entry applied to the KV store. `apply_state` is the stored
+    record, whose applied index may be older.
     """
 
     region: metapb_pb2.Region
@@ -69,7 +69,7 @@ class Replica(Struct):
 
     @property
     def is_sole_voter(self) -> bool:
-        """Whether this replica alone decides what is committed."""
+        """Whether this replica is the Region's only voter, and so commits entries on its own."""
         voters = [p for p in self.region.peers if p.role != metapb_pb2.Learner]
         return [p.store_id for p in voters] == [self.store_id] and voters[0].role == (
             metapb_pb2.Voter
@@ -77,31 +77,35 @@ class Replica(Struct):
 
     @property
     def takes_entries(self) -> bool:
-        """Whether TiKV would apply further entries to it."""
+        """Whether TiKV would apply further entries to this replica."""
         peer = self.peer
         return self.state in (NORMAL, MERGING) and peer is not None and not peer.is_witness
 
     @property
     def has_log(self) -> bool:
-        """Whether its raft log counts: a witness, and one without its data yet, have one, too."""
+        """Whether the replica has a valid Raft log; witnesses and replicas
+        awaiting data also do.
+        """
         return self.state != TOMBSTONE and self.peer is not None
 
     @property
     def lacks_data(self) -> bool:
-        """Whether the region's data is not whole here, or is not meant to be."""
+        """Whether the replica's data is incomplete, or it is a witness."""
         peer = self.peer
         return self.state in (APPLYING, UNAVAILABLE) or (peer is not None and peer.is_witness)
 
     def check_own_peer(self) -> None:
-        """Raise CorruptionError if the region should be here, and is not: TiKV does not start."""
+        """Raise CorruptionError if an active Region has no peer on this store; TiKV would not
+        start.
+        """
         if self.state in (NORMAL, MERGING) and self.peer is None:
             raise CorruptionError(
-                f"[region {self.region.id}] the store's record of it has no peer on store "
-                f"{self.store_id}, which this is"
+                f"[region {self.region.id}] the store's record of the Region is inconsistent: it "
+                f"lists no peer on store {self.store_id}, which is this store"
             )
 
     def check(self, request: raft_cmdpb_pb2.RaftCmdRequest) -> None:
-        """Raise RejectedError for a command that is not for the region as it is now."""
+        """Raise RejectedError if a command does not match the Region's epoch or flashback state."""
         kind = request.admin_request.cmd_type if request.HasField("admin_request") else None
         self._check_epoch(request.header, kind)
         self._check_flashback(request.header, kind)
@@ -113,12 +117,12 @@ class Replica(Struct):
         if not version and not conf_ver:
             return
         if not header.HasField("region_epoch"):
-            raise RejectedError("it has no epoch")
+            raise RejectedError("the command has no Region epoch")
         theirs, own = header.region_epoch, self.region.region_epoch
         if (version and theirs.version != own.version) or (
             conf_ver and theirs.conf_ver != own.conf_ver
         ):
-            raise RejectedError("its epoch is not the region's")
+            raise RejectedError("the command's epoch does not match the Region's epoch")
 
     def _check_flashback(
         self, header: raft_cmdpb_pb2.RaftRequestHeader, kind: raft_cmdpb_pb2.AdminCmdType | None
@@ -131,9 +135,13 @@ class Replica(Struct):
         if is_in_flashback and not is_flashback:
             read_ts = int.from_bytes(header.flag_data[:8], "big")
             if len(header.flag_data) < 8 or not 0 < read_ts < region.flashback_start_ts:
-                raise RejectedError("the region is in flashback")
+                raise RejectedError(
+                    "the Region is in flashback, and the command is not part of the flashback"
+                )
         if not is_in_flashback and is_flashback:
-            raise RejectedError("the region is not in flashback")
+            raise RejectedError(
+                "the command is part of a flashback, but the Region is not in flashback"
+            )
 
     def become(
         self,
@@ -141,12 +149,12 @@ class Replica(Struct):
         state: int = NORMAL,
         merge_state: raft_serverpb_pb2.MergeState | None = None,
     ) -> None:
-        """Take over what a command made of it."""
+        """Replace the replica's Region and state with the result of a command."""
         self.region, self.state, self.merge_state = region, state, merge_state
         self.is_changed = True
 
     def local_state(self) -> raft_serverpb_pb2.RegionLocalState:
-        """The record of it, as the `raft` family has it."""
+        """Return the replica's RegionLocalState record for the `raft` column family."""
         record = raft_serverpb_pb2.RegionLocalState()
         record.state = self.state  # type: ignore[assignment]
         record.region.CopyFrom(self.region)
@@ -156,7 +164,7 @@ class Replica(Struct):
 
 
 def copy_of(region: metapb_pb2.Region) -> metapb_pb2.Region:
-    """A region that may be changed."""
+    """Return a mutable copy of a Region message."""
     copy = metapb_pb2.Region()
     copy.CopyFrom(region)
     return copy

@@ -1,4 +1,4 @@
-"""What is told of each region after its raft log was applied."""
+"""Summarizes the status of each replica after its Raft log was applied."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class Completeness(str, Enum):
-    """Whether a replica has all that its region has acknowledged.
+    """Whether a replica has every write that its Region has acknowledged.
 
-    `complete` is one that alone decides what is committed, with all of its log applied. What others
-    have is not known of any other, and `behind` is one of which it is known to lack something.
+    `complete` is a sole voter with its entire log applied. `behind` is a replica that is known to
+    be missing data. Any other replica is `unknown`, because that depends on the other replicas.
     """
 
     COMPLETE = "complete"
@@ -33,19 +33,21 @@ _JOINT = (metapb_pb2.IncomingVoter, metapb_pb2.DemotingVoter)
 
 
 class ReplicaStatus(Struct, frozen=True):
-    """One region's replica: what it is, how far it was, how far its log was applied.
+    """The status of one replica: its Region, its role, and how far its Raft log was applied.
 
-    `applied` is the index that the kv store had, `applied_to` the one it has in the view, of
-    `entries` entries of `size` bytes. `last_term` and `term` (the peer's own) are 0 where nothing
-    tells. `trouble` says why the region cannot be read. Keys are encoded, without the `z`.
+    `applied` is the KV store's original applied index, and `applied_to` the index after bkctl
+    applied `entries` entries of `size` bytes. `last_term` and `term` (the peer's current term) are
+    0 if unknown. `trouble` is the reason why the Region cannot be read. Keys are encoded, without
+    the `z` prefix.
 
-    `voters` are the stores that vote; while peers change jointly, those that will, and `outgoing`
-    those that did before. `peer_ids` are all peers' ids, by their stores'. `state` is `absent` for
-    a region that only the raft log knows. `merge_target` is what it merges into: id and version of
-    that region as they were when that was decided; of a tombstone, the region that has it now.
+    `voters` are the IDs of the voting stores. In a joint state they are the incoming voters, and
+    `outgoing` the previous ones. `peer_ids` are (store ID, peer ID) pairs. `state` is `absent` for
+    a Region that exists only in the Raft log. `merge_target` is the ID and epoch version of the
+    merge's target Region when the merge was prepared; for a tombstone, it is the Region that
+    absorbed this one.
 
-    `through` is the TSO up to which nothing is in entries that were not applied: 0 where nobody can
-    tell, None where there are none.
+    `through` is the TSO up to which the unapplied entries contain no writes: 0 if unknown, and None
+    if they contain none at all.
     """
 
     region_id: Count
@@ -73,31 +75,31 @@ class ReplicaStatus(Struct, frozen=True):
 
     @property
     def above(self) -> int:
-        """The entries of the log that were not applied."""
+        """The number of Raft log entries that were not applied."""
         return max(0, self.last_index - self.applied_to)
 
     @property
     def has_data(self) -> bool:
-        """Whether the region's data is here, whole as of some entry."""
+        """Whether the replica holds all of the Region's data as of some log index."""
         return self.state in ("normal", "merging") and self.role not in ("none", "witness")
 
     @property
     def is_gone(self) -> bool:
-        """Whether the region is no longer on this store."""
+        """Whether the replica was removed from this store (a tombstone)."""
         return self.state == "tombstone"
 
     @property
     def is_merged(self) -> bool:
-        """Whether it is known that the region was merged into another."""
+        """Whether the Region is known to have been merged into another Region."""
         return self.is_gone and self.merge_target is not None
 
     def peer_on(self, store_id: int) -> int:
-        """The id of the peer on a store, by this record; 0 if there is none."""
+        """Return the ID of the Region's peer on a store, or 0 if this record lists none."""
         return next((peer for store, peer in self.peer_ids if store == store_id), 0)
 
 
 def status_of_replica(progress: ApplyProgress) -> ReplicaStatus:
-    """Sum up what came of a region."""
+    """Summarize a Region's apply progress as a ReplicaStatus."""
     replica, log_position = progress.replica, progress.log_position
     region, applied_to = replica.region, replica.applied
     is_joint = any(peer.role in _JOINT for peer in region.peers)
@@ -143,7 +145,7 @@ def _completeness(progress: ApplyProgress) -> Completeness:
     if progress.trouble is not None:
         return Completeness.BEHIND
     if replica.lacks_data:
-        # A snapshot is under way, data is waited for, or none is held.
+        # The replica is applying a snapshot, waiting for data, or a witness.
         return Completeness.BEHIND
     if log_position is None:
         return Completeness.UNKNOWN
@@ -176,7 +178,7 @@ def _role(peer: metapb_pb2.Peer | None) -> str:
 
 
 def refuse_troubled(replica_statuses: Iterable[ReplicaStatus]) -> None:
-    """Raise CorruptionError for the first region that is in trouble, if any is."""
+    """Raise CorruptionError for the first replica whose Raft log could not be applied, if any."""
     for replica_status in replica_statuses:
         if replica_status.trouble:
             raise CorruptionError(replica_status.trouble)

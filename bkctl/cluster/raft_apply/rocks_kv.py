@@ -1,7 +1,7 @@
-"""A view's RocksDB, opened to be written to: its logs are replayed, then the raft log is applied.
+"""Opens a store snapshot's RocksDB for writing, to replay its WAL and apply the Raft log.
 
-Only a private view is ever opened so. Writes are gathered into batches, and need no log of their
-own: they are flushed into SST files at the end. Loads RocksDB.
+Only a private snapshot is ever opened this way. Writes are batched and bypass the WAL, because they
+are flushed to SST files at the end. Importing this module loads RocksDB.
 """
 
 from __future__ import annotations
@@ -37,12 +37,13 @@ _BATCH_RECORDS = 4096
 
 
 class RocksKv:
-    """A KvStore by RocksDB; to be closed by `finish`, which makes all of it last."""
+    """A KvStore backed by RocksDB; call `finish` to persist the writes and close it."""
 
     def __init__(self, db_dir: Path, source: Path) -> None:
-        """Open the view and replay its logs; `source` is the store's own folder, for messages.
+        """Open the store snapshot and replay its WAL; `source` is the store's directory, for
+        messages.
 
-        Raises CorruptionError where RocksDB finds damage, StorageError where there is no room.
+        Raise CorruptionError if RocksDB finds corruption, and StorageError if disk space runs out.
         """
         self._db_dir, self._source = db_dir, source
         mark_blob_indexes(db_dir, source)
@@ -68,16 +69,16 @@ class RocksKv:
         self._write_if_full()
 
     def delete_range(self, family: str, start_key: bytes, end_key: bytes) -> None:
-        """Delete each key by itself: scans read blocks with range deletions slowly."""
+        """Delete the keys in a range one by one, because range tombstones slow down scans."""
         for key in self._keys(family, start_key, end_key):
             self.delete(family, key)
 
     def _keys(self, family: str, start_key: bytes, end_key: bytes) -> Iterator[bytes]:
-        """The keys of `[start_key, end_key)`, in order."""
+        """Yield the keys in `[start_key, end_key)`, in order."""
         if family != BLOB_FAMILY or not (self._db_dir / FOLDER).is_dir():
             yield from (key for key, _ in self.records(family, start_key, end_key))
             return
-        # RocksDB's iterators end at blob indexes: all is to be in SST files, which we read.
+        # RocksDB's iterators stop at Titan blob indexes, so flush and read the SST files directly.
         self._write()
         tables = Tables(self._db_dir)
         try:
@@ -86,7 +87,10 @@ class RocksKv:
             while (read := scan.take()) is not None:
                 yield from read[0].tolist()
         except UnreadableError as e:
-            raise CorruptionError(f"{self._source}: {e}; beside values in blob files") from None
+            raise CorruptionError(
+                f"{self._source}: cannot apply a range deletion from the Raft log to a store "
+                f"with Titan blob files: {e}"
+            ) from None
         except BkctlError:
             raise
         except Exception as e:  # rocksdict raises nothing narrower
@@ -95,7 +99,7 @@ class RocksKv:
             tables.close()
 
     def ingest(self, family: str, path: Path, name: str) -> None:
-        """The file is looked through first: RocksDB trusts in what it reads."""
+        """Validate an SST file, because RocksDB trusts its content, and ingest it."""
         with FileReader(path) as reader:
             check_sound(reader, f"import/{name}")
         self._write()
@@ -111,7 +115,7 @@ class RocksKv:
     def records(
         self, family: str, start_key: bytes, end_key: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The records are those of the moment in which the first is asked for."""
+        """Yield the key-value pairs in a range, as of the start of the iteration."""
         self._write()
         options = ReadOptions()
         options.set_iterate_upper_bound(end_key)
@@ -130,7 +134,7 @@ class RocksKv:
             raise self._error(e) from None
 
     def finish(self) -> None:
-        """Write all there is into SST files, and close."""
+        """Flush all writes to SST files, and close the database."""
         self._write()
         try:
             for name in self.families:
@@ -144,7 +148,9 @@ class RocksKv:
         try:
             return self._handles[family]
         except KeyError:
-            raise CorruptionError(f"{self._source}: it has no column family {family!a}") from None
+            raise CorruptionError(
+                f"{self._source}: the store has no column family {family!a}"
+            ) from None
 
     def _family(self, family: str) -> Rdict:
         self._handle(family)
@@ -167,16 +173,16 @@ class RocksKv:
         text = " ".join(str(error).split()).replace(str(self._db_dir), str(self._source))
         if "No space left" in text or "Disk quota" in text:
             return StorageError(
-                f"{self._db_dir}: no space left for temporary files; "
-                "set TMPDIR or --work-dir to a directory with space"
+                f"{self._db_dir}: no space left for temporary files; set --work-dir or TMPDIR to "
+                "a directory with more free space"
             )
-        return CorruptionError(f"{self._source}: the logs cannot be applied: {text}")
+        return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
 
 
 def _options() -> Options:
     options = rocksdb_options()
     options.set_disable_auto_compactions(True)
     options.set_write_buffer_size(_WRITE_BUFFER)
-    # The logs were looked through, and cut where they end.
+    # The WAL files were already validated and truncated at their logical end.
     options.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
     return options

@@ -1,9 +1,9 @@
-"""The replicas of a kv store, by the records it keeps of them in its `raft` family.
+"""Reads and writes the replica records in a KV store's `raft` column family.
 
-    01 02 | region id (8, BE) | 03    RaftApplyState: applied and commit index, what was compacted
-    01 03 | region id (8, BE) | 01    RegionLocalState: the region, and what its peer here is doing
+    01 02 | region id (8, BE) | 03    RaftApplyState: the applied, commit and truncated index
+    01 03 | region id (8, BE) | 01    RegionLocalState: the Region, and the state of its local peer
 
-Source: TiKV's components/keys. Regions that raft never ran for have no RaftApplyState.
+Source: TiKV's components/keys. A Region for which Raft never ran has no RaftApplyState.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RAFT = "raft"
 """The column family."""
 
 APPLY_START, APPLY_END = b"\x01\x02", b"\x01\x03"
-"""Where all RaftApplyStates are."""
+"""The key range of all RaftApplyState records."""
 
 _STATE_START, _STATE_END = APPLY_END, b"\x01\x04"
 _APPLY_SUFFIX, _STATE_SUFFIX = b"\x03", b"\x01"
@@ -30,12 +30,14 @@ _KEY_SIZE = 11
 
 
 def apply_state_key(region_id: int) -> bytes:
-    """The key of a region's RaftApplyState."""
+    """Return the key of a Region's RaftApplyState."""
     return APPLY_START + region_id.to_bytes(8, "big") + _APPLY_SUFFIX
 
 
 def was_applied(records: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Whether a raft log was ever applied, by all records from APPLY_START to APPLY_END."""
+    """Return whether any Raft entry was ever applied, from the records in
+    [APPLY_START, APPLY_END).
+    """
     applied = [
         _parse_apply_state(int.from_bytes(key[2:10], "big"), value).applied_index
         for key, value in records
@@ -45,12 +47,12 @@ def was_applied(records: Iterable[tuple[bytes, bytes]]) -> bool:
 
 
 class Replicas:
-    """A store's replicas as they stand in its kv store, and those that splits have made since."""
+    """The replicas recorded in a KV store, plus those that splits create during the replay."""
 
     def __init__(self, kv: KvStore, store_id: int) -> None:
-        """Read which there are; CorruptionError for records that are damaged.
+        """Read the list of replicas; raise CorruptionError for a corrupt record.
 
-        `applied` is each one's applied index, by the region's id.
+        `applied` maps each Region ID to its applied index.
         """
         self._kv, self._store_id = kv, store_id
         self.applied = {
@@ -62,7 +64,9 @@ class Replicas:
         self._fresh: list[Replica] = []
 
     def at_first(self) -> Iterator[Replica]:
-        """All that were there at first, one in memory at a time, by their region's id."""
+        """Yield the replicas recorded in the KV store, in Region ID order,
+        loading one at a time.
+        """
         applied = self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX)
         region_id, apply_state = next(applied, (0, b""))
         for own_id, state in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX):
@@ -71,11 +75,11 @@ class Replicas:
             yield self._replica(own_id, state, apply_state if region_id == own_id else None)
 
     def has(self, region_id: int) -> bool:
-        """Whether the store has a record of the region, be it of one that is gone."""
+        """Return whether the store has a record of the Region, including a tombstone."""
         return region_id in self._ids
 
     def load(self, region_id: int) -> Replica | None:
-        """One of those that were there at first, or that a split has made; or None."""
+        """Return a Region's replica, stored or created by a split, or None if there is none."""
         if region_id in self._made:
             return self._made[region_id]
         state = self._value(region_state_key(region_id))
@@ -84,18 +88,18 @@ class Replicas:
         return self._replica(region_id, state, self._value(apply_state_key(region_id)))
 
     def add(self, replica: Replica) -> None:
-        """Take in one that a split has made."""
+        """Register a replica that a split created."""
         self._ids.add(replica.region.id)
         self._made[replica.region.id] = replica
         self._fresh.append(replica)
 
     def made(self) -> list[Replica]:
-        """Those taken in since this was asked last."""
+        """Return the replicas added since the last call."""
         fresh, self._fresh = self._fresh, []
         return fresh
 
     def write(self, replica: Replica) -> None:
-        """Put one that has changed into the kv store, as it is now."""
+        """Write a replica's apply state, and its Region record if that changed, to the KV store."""
         region_id = replica.region.id
         if replica.is_changed:
             state = replica.local_state().SerializeToString(deterministic=True)
@@ -110,7 +114,7 @@ class Replicas:
         return next((value for _, value in self._kv.records(RAFT, key, key + b"\0")), None)
 
     def _records(self, start: bytes, end: bytes, suffix: bytes) -> Iterator[tuple[int, bytes]]:
-        """(region id, value) of the records of one kind, in order."""
+        """Yield (Region ID, value) for the records with the key suffix `suffix`, in order."""
         for key, value in self._kv.records(RAFT, start, end):
             if len(key) == _KEY_SIZE and key.endswith(suffix):
                 yield int.from_bytes(key[2:10], "big"), value
@@ -119,7 +123,7 @@ class Replicas:
         try:
             record = parse(raft_serverpb_pb2.RegionLocalState, state)
             if record.region.id != region_id:
-                raise CorruptionError(f"it is of region {record.region.id}")
+                raise CorruptionError(f"the record describes Region {record.region.id} instead")
         except CorruptionError as e:
             raise damaged_record(region_id, e) from None
         replica = Replica(record.region, self._store_id, record.state)
@@ -140,6 +144,6 @@ def _parse_apply_state(region_id: int, value: bytes) -> raft_serverpb_pb2.RaftAp
     except CorruptionError as e:
         key = apply_state_key(region_id).hex().upper()
         raise CorruptionError(
-            f"the store's record of what region {region_id} has applied (raft family, key {key}) "
-            f"is damaged: {e}"
+            f"the store's apply state of Region {region_id} (raft column family, key {key}) is "
+            f"corrupt: {e}"
         ) from None

@@ -1,7 +1,7 @@
-"""What the entries of a raft log that were not applied may commit: from which timestamp on.
+"""Computes the recovery point of a replica that has unapplied Raft log entries.
 
-They may be acknowledged, as only the next election decides what lies above the commit index. All
-that was committed before the least timestamp in them is in the kv store.
+Entries after the known commit index may already be acknowledged; only the next Raft election
+decides their fate. Everything committed before the lowest timestamp in them is in the KV store.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.raft_log.log import RaftLog
     from bkctl.codec.proto import eraftpb_pb2
 
-_MOST = 4096
+_MAX_ENTRIES = 4096
 _VALUES = ("", "default")
 _MAX_TS = (1 << 64) - 1
 _HARMLESS = frozenset(
@@ -35,23 +35,23 @@ _HARMLESS = frozenset(
 
 
 def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int | None:
-    """Through which TSO a replica has all that its log may commit, without `first` to `last` of it.
+    """Return the TSO up to which a replica is complete without its entries `first` to `last`.
 
-    None where nothing is missing by any time, 0 where nobody can tell.
+    Return None if these entries impose no limit, and 0 if the limit is unknown.
     """
-    if last - first >= _MOST:
+    if last - first >= _MAX_ENTRIES:
         return 0
     try:
         least = _least_timestamp(log.entries(region_id, first, last + 1))
     except CorruptionError:
-        return 0  # what is damaged there was not to be applied
+        return 0  # not an error, because the corrupt entries were not going to be applied
     return None if least is None else max(0, least - 1)
 
 
 def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:
-    """The least timestamp that entries write or prepare, 0 for changes without one."""
+    """Return the lowest timestamp that the entries write or lock; 0 for a change without one."""
     least: int | None = None
-    for entry in islice(entries, _MOST):
+    for entry in islice(entries, _MAX_ENTRIES):
         command = command_of(entry)
         if command is None:
             continue
@@ -59,32 +59,34 @@ def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:
             if command.admin_request.cmd_type not in _HARMLESS:
                 return 0
             continue
-        if command.requests and all(map(_is_of_value, command.requests)):
-            return 0  # raw pairs: transactions write values together with what leads to them
+        if command.requests and all(map(_writes_default_cf, command.requests)):
+            return 0  # RawKV: a transaction writes a default CF value together with its lock
         for request in command.requests:
-            found = _timestamp_of(request)
+            found = _request_timestamp(request)
             if found is not None:
                 least = found if least is None else min(least, found)
     return least
 
 
-def _is_of_value(request: raft_cmdpb_pb2.Request) -> bool:
+def _writes_default_cf(request: raft_cmdpb_pb2.Request) -> bool:
     if request.cmd_type == raft_cmdpb_pb2.Put:
         return request.put.cf in _VALUES
     return request.cmd_type == raft_cmdpb_pb2.Delete and request.delete.cf in _VALUES
 
 
-def _timestamp_of(request: raft_cmdpb_pb2.Request) -> int | None:
+def _request_timestamp(request: raft_cmdpb_pb2.Request) -> int | None:
     if request.cmd_type == raft_cmdpb_pb2.Put:
         put = request.put
         if put.cf == WRITE:
             return _MAX_TS ^ int.from_bytes(put.key[-8:], "big")  # its last bytes, inverted
         if put.cf == "lock":
-            length, pos = decode_zigzag(put.value, 1)  # the primary key, behind the type
+            length, pos = decode_zigzag(put.value, 1)  # the primary key, after the lock type
             if length < 0:
-                raise CorruptionError("a lock's primary key has no length")
+                raise CorruptionError(
+                    "a lock record in the Raft log has a negative primary key length"
+                )
             return decode_uvarint(put.value, pos + length)[0]
-        return None  # a value, to which only those lead
+        return None  # a default CF value, which is only reachable through a write or lock record
     if request.cmd_type in (raft_cmdpb_pb2.DeleteRange, raft_cmdpb_pb2.IngestSST):
         return 0
     return None

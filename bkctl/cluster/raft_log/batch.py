@@ -1,23 +1,23 @@
-"""Reads the log batches of raft-engine: what is written, and synced, at one go.
+"""Parses Raft Engine's log batches, the units that are written and synced together.
 
-A file holds one behind the other (`log_file`):
+A file holds a sequence of batches (`log_file`):
 
     | size << 8 | compression (8, BE) | where the items begin (8, BE) |      from the batch's start
     | the entries' bytes | crc32 (4, LE) |          both absent where items begin right here, at 16
     | count | item | item | … | crc32 (4, LE) |                        the numbers here are varints
 
-The entries' bytes are protobuf Entry messages (bkctl/codec/proto/eraftpb.proto) of all regions in
-the batch. compression 0: as they are; 1: | plain size (4, LE) | LZ4 block |. The checksum is over
-what is stored. In files of version 2 that of the items is XORed with the file's number, so that
-what an earlier use of a recycled file left does not count. An item:
+The entries' bytes are protobuf Entry messages (bkctl/codec/proto/eraftpb.proto) of all Regions in
+the batch. Compression 0 is none; 1 is | uncompressed size (4, LE) | LZ4 block |. Checksums cover
+the stored bytes. In version 2 files, the items' checksum is XORed with the file's number, which
+invalidates stale data in a recycled file. An item is one of:
 
-    region id | 01 | count | index of the first | where each ends in the plain bytes …     entries
-    region id | 02 01                                              the region goes, all that it has
-    region id | 02 02 | index                                      its entries below the index go
-    region id | 03 01 | key size | key | value size | value        a value of the region's
-    region id | 03 02 | key size | key                             that value goes
+    region id | 01 | count | first index | uncompressed end offset of each entry …      entries
+    region id | 02 01                                              remove all data of the Region
+    region id | 02 02 | index                                      remove entries below the index
+    region id | 03 01 | key size | key | value size | value        set a value of the Region
+    region id | 03 02 | key size | key                             delete that value
 
-Ends run on over all items of the batch: an entry begins where the one before it ends.
+End offsets continue across the items of a batch: each entry starts where the previous one ends.
 Source: raft-engine's src/log_batch.rs.
 """
 
@@ -39,12 +39,12 @@ HEADER = struct.Struct(">QQ")
 CHECKSUM_SIZE = 4
 NONE, LZ4 = 0, 1
 
-# What is behind a region's id in an item.
+# The item type, which follows the Region ID.
 ENTRIES_ITEM, COMMAND_ITEM, VALUE_ITEM = 1, 2, 3
 _FIRST, _SECOND = 1, 2
 _MAX_INDEX = (1 << 64) - 1
 _LZ4_SIZE = 4
-# No LZ4 block unfolds a byte to more.
+# The maximum expansion ratio of an LZ4 block.
 _LZ4_RATIO = 255
 # TiKV ends batches at 1 MiB, and an entry is 8 MiB at most by default.
 _MAX_PLAIN = 256 << 20
@@ -53,10 +53,11 @@ ENTRIES, CLEAN, COMPACT, PUT, DELETE = range(5)
 
 
 class Item(NamedTuple):
-    """One item of a batch; what its `kind` has no use for is 0 or empty.
+    """One item of a log batch; fields that its `kind` does not use are 0 or empty.
 
-    ENTRIES are `entry_count` entries from `log_index` on, `value` says where each ends; COMPACT
-    drops those below `log_index`, CLEAN the region; PUT sets `key` to `value`, DELETE drops it.
+    ENTRIES adds `entry_count` entries from `log_index` on, with their end offsets in `value`.
+    COMPACT drops entries below `log_index`, CLEAN drops the Region, PUT sets `key` to `value`, and
+    DELETE removes `key`.
     """
 
     kind: int
@@ -67,7 +68,7 @@ class Item(NamedTuple):
     value: bytes
 
 
-# Makes an Item of a tuple, at a third of the price.
+# Creates an Item from a tuple in a third of the constructor's time.
 _new: Callable[[tuple[int, int, int, int, bytes, bytes]], Item] = partial(tuple.__new__, Item)
 
 
@@ -80,16 +81,18 @@ class BatchHeader(NamedTuple):
 
 
 class BatchSpan(NamedTuple):
-    """Where a region's entries from the index `first` on lie: entry i in `bounds[i : i + 2]`."""
+    """The offsets of a Region's entries from index `first` on; entry i spans
+    `bounds[i : i + 2]`.
+    """
 
     first: int
     bounds: array[int]
 
 
 def read_header(data: bytes | memoryview) -> BatchHeader:
-    """Read 16 bytes as a header; CorruptionError for what cannot be one."""
+    """Parse a 16-byte log batch header; raise CorruptionError if it is invalid."""
     if len(data) < HEADER.size:
-        raise CorruptionError("its header is cut short")
+        raise CorruptionError("the log batch header is truncated")
     lead, items_at = HEADER.unpack_from(data)
     header = BatchHeader(lead >> 8, lead & 0xFF, items_at)
     stored = items_at - HEADER.size
@@ -98,20 +101,20 @@ def read_header(data: bytes | memoryview) -> BatchHeader:
         or not (stored == 0 or stored > CHECKSUM_SIZE)
         or header.size <= items_at + CHECKSUM_SIZE
     ):
-        raise CorruptionError("its header makes no sense")
+        raise CorruptionError("the log batch header is invalid")
     return header
 
 
 def read_items(block: bytes) -> list[Item]:
-    """Read the items, without their checksum; CorruptionError for what makes no sense."""
+    """Parse a batch's items, without the trailing checksum; raise CorruptionError if invalid."""
     items: list[Item] = []
     try:
         count, pos = decode_uvarint(block, 0)
-        # Half the time of opening a log goes into this: numbers of one byte are read in place.
+        # This loop takes half the time of opening a log, so one-byte varints are decoded inline.
         for _ in range(count):
             region_id, pos = block[pos], pos + 1
             if region_id >= 0x80:
-                region_id, pos = _long(block, pos, region_id)
+                region_id, pos = _multibyte_varint(block, pos, region_id)
             kind = block[pos]
             if kind == ENTRIES_ITEM:
                 item, pos = _entries(block, pos + 1, region_id)
@@ -120,26 +123,26 @@ def read_items(block: bytes) -> list[Item]:
             elif kind == COMMAND_ITEM:
                 item, pos = _command(block, pos + 1, region_id)
             else:
-                raise CorruptionError(f"it has an unknown item, {kind}")
+                raise CorruptionError(f"the log batch has an item of unknown type {kind}")
             items.append(item)
     except IndexError:
-        raise CorruptionError("its items are cut short") from None
+        raise CorruptionError("the log batch's items are truncated") from None
     if pos != len(block):
-        raise CorruptionError("bytes are left behind its items, or cut off")
+        raise CorruptionError("the log batch's items do not end where its header says")
     return items
 
 
 def _entries(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     count, pos = block[pos], pos + 1
     if count >= 0x80:
-        count, pos = _long(block, pos, count)
+        count, pos = _multibyte_varint(block, pos, count)
     if count == 0:
         return _new((ENTRIES, region_id, 0, 0, b"", b"")), pos
     index, pos = block[pos], pos + 1
     if index >= 0x80:
-        index, pos = _long(block, pos, index)
+        index, pos = _multibyte_varint(block, pos, index)
     if index + count > _MAX_INDEX:
-        raise CorruptionError("it has an entry whose index is over 64 bits")
+        raise CorruptionError("the log batch has an entry whose index is over 64 bits")
     start = pos
     for _ in range(count):
         while block[pos] >= 0x80:
@@ -150,7 +153,7 @@ def _entries(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
 
 def _value(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     operation, size = block[pos], block[pos + 1]
-    if size == 1:  # as most are: the raft state's
+    if size == 1:  # the common case: the key of the Raft state
         key, pos = block[pos + 2 : pos + 3], pos + 3
     else:
         key, pos = _string(block, pos + 1)
@@ -159,7 +162,7 @@ def _value(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
         return _new((PUT, region_id, 0, 0, key, value)), pos
     if operation == _SECOND:
         return _new((DELETE, region_id, 0, 0, key, b"")), pos
-    raise CorruptionError(f"it has an unknown operation, {operation}")
+    raise CorruptionError(f"the log batch has an unknown operation type {operation}")
 
 
 def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
@@ -169,11 +172,13 @@ def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     if command == _SECOND:
         index, pos = decode_uvarint(block, pos)
         return _new((COMPACT, region_id, index, 0, b"", b"")), pos
-    raise CorruptionError(f"it has an unknown command, {command}")
+    raise CorruptionError(f"the log batch has an unknown command type {command}")
 
 
-def _long(block: bytes, pos: int, low: int) -> tuple[int, int]:
-    """The varint whose first byte, `low`, is before `pos`, and the position behind it."""
+def _multibyte_varint(block: bytes, pos: int, low: int) -> tuple[int, int]:
+    """Decode the varint whose first byte, `low`, precedes `pos`; return it and
+    the next position.
+    """
     byte = block[pos]
     number = (low & 0x7F) | (byte & 0x7F) << 7
     if byte < 0x80:
@@ -187,17 +192,18 @@ def _long(block: bytes, pos: int, low: int) -> tuple[int, int]:
 def _string(block: bytes, pos: int) -> tuple[bytes, int]:
     size, pos = block[pos], pos + 1
     if size >= 0x80:
-        size, pos = _long(block, pos, size)
+        size, pos = _multibyte_varint(block, pos, size)
     end = pos + size
     if end > len(block):
-        raise CorruptionError("its items are cut short")
+        raise CorruptionError("the log batch's items are truncated")
     return block[pos:end], end
 
 
 def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[BatchSpan]:
-    """Where the entries of a region lie among the plain bytes; later spans take precedence.
+    """Return the offsets of a Region's entries in the uncompressed data; later spans take
+    precedence.
 
-    CorruptionError where an entry ends before it begins, or behind `plain_size`.
+    Raise CorruptionError if an entry ends before its start or after `plain_size`.
     """
     spans: list[BatchSpan] = []
     end = 0
@@ -211,19 +217,19 @@ def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[B
         while pos < len(ends):
             end, pos = ends[pos], pos + 1
             if end >= 0x80:
-                end, pos = _long(ends, pos, end)
+                end, pos = _multibyte_varint(ends, pos, end)
             bounds.append(end)
         if sorted(bounds) != bounds or end > plain_size:
             raise CorruptionError(
-                f"entries of region {region_id} are said to be at {bounds[:9]}…, of {plain_size} "
-                "bytes"
+                f"the entries of Region {region_id} have invalid offsets {bounds[:9]}… in a log "
+                f"batch of {plain_size} bytes"
             )
         spans.append(BatchSpan(item.log_index, array("Q", bounds)))
     return spans
 
 
 def _last_number(numbers: bytes) -> int:
-    """The last of some varints."""
+    """Decode the last varint of a sequence."""
     start = len(numbers) - 1
     while start and numbers[start - 1] >= 0x80:
         start -= 1
@@ -231,30 +237,36 @@ def _last_number(numbers: bytes) -> int:
 
 
 def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
-    """The plain bytes of a whole batch's entries; CorruptionError if they cannot be had."""
+    """Return the uncompressed entry data of a batch; raise CorruptionError if
+    decompression fails.
+    """
     entries = stored[HEADER.size : max(HEADER.size, header.items_at - CHECKSUM_SIZE)]
     if header.compression == NONE or not entries:
         return bytes(entries)
     size = int.from_bytes(entries[:_LZ4_SIZE], "little")
     if size > min(_MAX_PLAIN, _LZ4_RATIO * len(entries)):
-        raise CorruptionError(f"its LZ4 block declares {size} bytes, more than it can hold")
+        raise CorruptionError(
+            f"the log batch's LZ4 block declares {size} bytes, more than it can hold"
+        )
     try:
         plain: bytes = lz4.block.decompress(entries[_LZ4_SIZE:], uncompressed_size=size)
     except (lz4.block.LZ4BlockError, ValueError) as e:
-        raise CorruptionError(f"its LZ4 block cannot be decompressed: {e}") from None
+        raise CorruptionError(f"the log batch's LZ4 block cannot be decompressed: {e}") from None
     if len(plain) != size:
-        raise CorruptionError(f"its LZ4 block declares {size} bytes and holds {len(plain)}")
+        raise CorruptionError(
+            f"the log batch's LZ4 block declares {size} bytes and holds {len(plain)}"
+        )
     return plain
 
 
 def check_sums(stored: memoryview, header: BatchHeader, signature: int) -> None:
-    """Check a whole batch against its checksums; CorruptionError where one does not fit."""
+    """Verify both checksums of a log batch; raise CorruptionError on a mismatch."""
     items_at, items_end = header.items_at, header.size - CHECKSUM_SIZE
     crc = zlib.crc32(stored[items_at:items_end]) ^ signature
     if crc != int.from_bytes(stored[items_end:], "little"):
-        raise CorruptionError("its items do not fit their checksum")
+        raise CorruptionError("the checksum of the log batch's items is wrong")
     entries_end = items_at - CHECKSUM_SIZE
     if entries_end > HEADER.size:
         crc = zlib.crc32(stored[HEADER.size : entries_end])
         if crc != int.from_bytes(stored[entries_end:items_at], "little"):
-            raise CorruptionError("its entries do not fit their checksum")
+            raise CorruptionError("the checksum of the log batch's entries is wrong")

@@ -1,17 +1,17 @@
-"""Adds log batches up to what the log holds now, as raft-engine does when it is opened.
+"""Replays log batches to rebuild the current content of the log, as Raft Engine does on opening.
 
-The rewrite queue comes first, file by file, then the append queue over it:
+The rewrite queue is replayed first, file by file, and then the append queue on top of it:
 
-    entries of the append queue follow those before them, or replace them from their first index on;
-    a hole is damage. Those of the rewrite queue may leave holes, and what is before a hole goes
-    (entries were compacted meanwhile, and only the append queue had been told)
-    commands and deleted values of the append queue count for what was rewritten, too; a region that
-    is not cleaned has what was rewritten and over it what the append queue holds
-    a rewrite of several batches counts only as a whole, once its last batch is there: each of them
-    sets the key "__" 01 of its group to one byte, 0 the first, 1 one between, 2 the last
+- Entries in the append queue follow the previous entries, or replace them from their first index
+  on. A gap is corruption. The rewrite queue may have gaps, and entries before a gap are dropped:
+  they were compacted, which only the append queue recorded.
+- Commands and deletes in the append queue also apply to rewritten data. A Region that was not
+  cleaned has its rewritten data, overlaid with its data from the append queue.
+- A rewrite that spans several batches is an atomic group, valid only once its last batch is read.
+  Each batch sets the group's key "__" 01 to one byte: 0 for first, 1 for middle, 2 for last.
 
-Source: raft-engine's src/memtable.rs and src/purge.rs. It reads files in parallel and merges, which
-comes to the same.
+Source: raft-engine's src/memtable.rs and src/purge.rs. Raft Engine reads files in parallel and
+merges them, with the same result.
 """
 
 from __future__ import annotations
@@ -29,18 +29,20 @@ _Tables = dict[int, RegionTable]
 
 
 class Replay:
-    """Takes the batches of the rewrite queue, then those of the append queue."""
+    """An accumulator of log batches: first those of the rewrite queue, then the append queue."""
 
     def __init__(self, keep_from: Mapping[int, int], *, keeps_compacted: bool = True) -> None:
-        """Begin with nothing; for the regions in `keep_from` see RegionTable's `keep`."""
+        """Start with an empty log; `keep_from` maps Region IDs to RegionTable's `keep`."""
         self._keep_from, self._keeps_compacted = keep_from, keeps_compacted
         self._rewritten: _Tables = {}
         self._appended: _Tables = {}
-        # The batches (items, place) of groups that are begun and not ended.
+        # The batches (items, place) of atomic groups that have started but not ended.
         self._groups: dict[int, list[tuple[list[Item], int]]] = {}
 
     def rewrite(self, items: list[Item], place: int) -> None:
-        """Take a batch of the rewrite queue; CorruptionError for a group's mark that is none."""
+        """Replay a batch of the rewrite queue; raise CorruptionError for an
+        invalid group marker.
+        """
         mark = next(filter(_is_mark, items), None)
         if mark is None:
             self._apply(self._rewritten, items, place)
@@ -49,26 +51,26 @@ class Replay:
         if step == _BEGIN:
             self._groups[mark.region_id] = [(items, place)]
         elif step in (_MIDDLE, _END):
-            # A group whose first batch is gone with its file was rewritten again since.
-            begun = self._groups.get(mark.region_id)
-            if begun is not None:
-                begun.append((items, place))
+            # If a group's first batch was purged with its file, the group was rewritten again.
+            group = self._groups.get(mark.region_id)
+            if group is not None:
+                group.append((items, place))
                 if step == _END:
                     del self._groups[mark.region_id]
-                    for part, its_place in begun:
-                        self._apply(self._rewritten, part, its_place)
+                    for part, part_place in group:
+                        self._apply(self._rewritten, part, part_place)
         else:
-            raise CorruptionError(f"an atomic group's mark says {step}")
+            raise CorruptionError(f"an atomic group's marker has the invalid value {step}")
 
     def append(self, items: list[Item], place: int) -> None:
-        """Take a batch of the append queue; CorruptionError for entries behind a hole."""
+        """Replay a batch of the append queue; raise CorruptionError for a gap in the entries."""
         try:
             self._apply(self._appended, items, place, older=self._rewritten)
         except HoleError as e:
             raise CorruptionError(str(e)) from None
 
     def finish(self) -> _Tables:
-        """What the log holds, by region; those that have nothing are left out."""
+        """Return the log's content by Region ID, omitting empty Regions."""
         tables = self._rewritten
         for region_id, newer in self._appended.items():
             older = tables.get(region_id)
@@ -84,7 +86,9 @@ class Replay:
     def _apply(
         self, tables: _Tables, items: list[Item], place: int, *, older: _Tables | None = None
     ) -> None:
-        """Apply a batch to `tables`; those of the append queue lie over `older` ones."""
+        """Apply a batch to `tables`; for the append queue, `older` are the
+        rewrite queue's tables.
+        """
         for item in items:
             kind, region_id, log_index, entry_count, key, value = item
             if kind in (ENTRIES, PUT):
@@ -109,14 +113,14 @@ class Replay:
 
 
 def _remove(tables: _Tables, item: Item, *, rewritten: bool) -> None:
-    """Do what a command, or a deleted value, says."""
+    """Apply a CLEAN, COMPACT or DELETE item to `tables`."""
     table = tables.get(item.region_id)
     if table is None:
         return
     if item.kind == CLEAN:
         del tables[item.region_id]
     elif item.kind == COMPACT:
-        # What was rewritten may have been replaced since, in files that are purged by now.
+        # Rewritten entries may have been replaced since, in files that are now purged.
         table.compact(item.log_index, all_of_them=rewritten)
     elif item.kind == DELETE:
         table.delete(item.key)

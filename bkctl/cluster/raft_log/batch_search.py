@@ -1,9 +1,9 @@
-"""Looks for a sound log batch behind a broken one: a crash leaves none there, damage does.
+"""Searches for a valid log batch after an invalid one, which indicates corruption, not a crash.
 
-A batch may begin at any byte. Headers have eight bytes that are zero or nearly so (`batch`: sizes
-are far below 2^32), so few places come into question, fewer still if there must be items where they
-say; the items' checksum decides. It counts with the file's signature and without one, as the
-header that says which may be what is damaged.
+A batch may start at any byte. Eight bytes of a header are zero or nearly so (see `batch`; sizes are
+far below 2^32), so there are few candidates, and fewer that have plausible items. The items'
+checksum decides. It is accepted with or without the file's signature, because the file header that
+specifies the signature may itself be corrupt.
 """
 
 from __future__ import annotations
@@ -27,35 +27,35 @@ from bkctl.errors import CorruptionError
 _CHUNK = 4 << 20
 _STREAM = 1 << 20
 _MASK = 0xFFFFFFFF
-# So many of the items are looked at before their checksum, so many bytes of them at once.
-_LOOK_AT = 64
+# How many items are inspected before computing the checksum, and how many bytes are read at a time.
+_SAMPLED_ITEMS = 64
 _WINDOW = 1024
-# What it takes to see what an item is, and what the smallest one takes.
+# The bytes needed to identify an item, and the size of the smallest item.
 _ITEM_BEGIN = 64
 _MIN_ITEM = 3
 _MAX_VARINT = 10
-# A look counts for as many bytes of work.
-_LOOK = 64
-# What ends the search in files made to have it take for ever: honest ones stay far below.
+# The work charged for inspecting one candidate, in bytes.
+_CANDIDATE_COST = 64
+# A work limit against crafted files; real files stay far below it.
 _SPARE_WORK = 64 << 20
-_WORK_A_BYTE = 4
+_WORK_PER_BYTE = 4
 
 
 def find_batch(file: LogFile, start: int) -> int | None:
-    """Where a sound batch begins, at `start` or behind it; None if there is none.
+    """Return the offset of the first valid batch at or after `start`, or None.
 
-    A file with so many seeming batches that they cannot all be checked counts as having one.
+    If there are too many candidates to check, a batch is assumed to exist.
     """
     signatures = (0, file.id.number & _MASK)
-    work = _SPARE_WORK + _WORK_A_BYTE * (file.size - start)
+    work = _SPARE_WORK + _WORK_PER_BYTE * (file.size - start)
     offset = start
     while offset + HEADER.size <= file.size:
         chunk = file.read_at(offset, _CHUNK + HEADER.size)
-        for place, size, items_at in _seeming(chunk, file.size - offset):
+        for place, size, items_at in _candidate_headers(chunk, file.size - offset):
             pos = offset + place
             items_size = size - items_at - CHECKSUM_SIZE
-            work -= _LOOK
-            if not _seem_items(file, pos + items_at, items_size):
+            work -= _CANDIDATE_COST
+            if not _has_plausible_items(file, pos + items_at, items_size):
                 continue
             work -= items_size
             if work < 0 or checksum(file, pos + items_at, pos + size) in signatures:
@@ -64,35 +64,37 @@ def find_batch(file: LogFile, start: int) -> int | None:
     return None
 
 
-def _seem_items(file: LogFile, start: int, size: int) -> bool:
-    """Whether there seem to be a batch's items, `size` bytes: the first ones are looked at."""
+def _has_plausible_items(file: LogFile, start: int, size: int) -> bool:
+    """Return whether the `size` bytes at `start` look like a batch's items, judging by the first
+    few.
+    """
     window = file.read_at(start, min(_WINDOW, size))
     base = last_end = 0
     try:
         count, pos = _varint(window, 0)
         if not 0 < count * _MIN_ITEM < size:
             return False
-        for _ in range(min(count, _LOOK_AT)):
+        for _ in range(min(count, _SAMPLED_ITEMS)):
             if pos - base > len(window) - _ITEM_BEGIN:
                 window, base = file.read_at(start + pos, min(_WINDOW, size - pos)), pos
-            behind, last_end = _skip_item(window, pos - base, last_end)
-            pos = base + behind
+            item_end, last_end = _skip_item(window, pos - base, last_end)
+            pos = base + item_end
             if pos > size:
                 return False
     except _NoItemError:
         return False
     except (CorruptionError, IndexError):
-        # An item of more than a window, or one cut off by the end there is said to be.
+        # The item is larger than the window, or is truncated by the declared end.
         return base + len(window) < size
-    return count > _LOOK_AT or pos == size
+    return count > _SAMPLED_ITEMS or pos == size
 
 
 class _NoItemError(Exception):
-    """Bytes that are no item."""
+    """The bytes are not a valid item."""
 
 
 def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
-    """(position behind the item at `pos`, where the last entry so far ends)."""
+    """Return the position after the item at `pos`, and the end offset of the last entry so far."""
     _, pos = _varint(begin, pos)
     kind, what = begin[pos], begin[pos + 1]
     if kind == ENTRIES_ITEM:
@@ -119,7 +121,9 @@ def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
 
 
 def _varint(data: bytes, pos: int) -> tuple[int, int]:
-    """Like decode_uvarint, but what is no number, rather than cut off, is a _NoItemError."""
+    """Decode like `decode_uvarint`, but raise _NoItemError for a malformed (not
+    truncated) varint.
+    """
     try:
         return decode_uvarint(data, pos)
     except CorruptionError:
@@ -129,9 +133,9 @@ def _varint(data: bytes, pos: int) -> tuple[int, int]:
 
 
 def checksum(file: LogFile, start: int, end: int) -> int:
-    """What the checksum at the end of [start, end) was XORed with, if that is sound.
+    """Return the CRC of [start, end) XORed with the checksum stored in its last four bytes.
 
-    Takes little memory, however much it is.
+    For valid data, this is the signature. Memory use does not depend on the size.
     """
     crc = 0
     stored_at = end - CHECKSUM_SIZE
@@ -144,10 +148,10 @@ def checksum(file: LogFile, start: int, end: int) -> int:
     return crc ^ int.from_bytes(file.read_at(stored_at, CHECKSUM_SIZE), "little")
 
 
-def _seeming(chunk: bytes, left: int) -> list[tuple[int, int, int]]:
-    """What looks like headers in `chunk`, whose file goes on for `left` bytes from its start.
+def _candidate_headers(chunk: bytes, left: int) -> list[tuple[int, int, int]]:
+    """Return (offset, size, items offset) for each plausible batch header in `chunk`.
 
-    Each is (place, size, where the items begin).
+    `left` is the number of bytes from the start of `chunk` to the end of the file.
     """
     data = np.frombuffer(chunk, np.uint8)
     count = len(data) - HEADER.size + 1
@@ -166,7 +170,7 @@ def _seeming(chunk: bytes, left: int) -> list[tuple[int, int, int]]:
 
 
 def _number(data: np.ndarray, places: np.ndarray) -> np.ndarray:
-    """The big-endian numbers of four bytes at `places`."""
+    """Return the four-byte big-endian integers at the offsets `places`."""
     number = np.zeros(len(places), np.int64)
     for step in range(4):
         number = number << 8 | data[places + step]

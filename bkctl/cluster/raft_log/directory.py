@@ -1,16 +1,14 @@
-"""Opens the files of a raft-engine as they were at one moment, though the store goes on.
+"""Opens a consistent set of Raft Engine files while the store keeps running.
 
-A running store adds files, deletes old ones, and renames old ones to write them over (`log_file`).
-The files are listed, opened, and listed again: if all names listed first still mean the files that
-were opened, all of these were there at once. What is in files that came since is not missed: the
-log is then read as of a moment before. An open file outlives its deletion. One that is renamed and
-written over cannot be taken for what it was, as checksums tell in which file a batch was written
-(`batch`): what is read and sound is right, and what is not is worth another look only if its file
-has lost its name (`LogFiles.is_recycled`).
+A running store adds files, deletes old ones, and renames old ones to overwrite them (`log_file`).
+The files are therefore listed, opened and listed again: if every name still refers to the opened
+file, they all existed at the same time. Newer files do not matter; the log is then read as of a
+slightly earlier time. An open file survives deletion. A recycled file cannot be mistaken for its
+old content, because checksums include the file number (`batch`): a valid batch is correct, and an
+invalid one justifies a retry only if its file was renamed (`LogFiles.is_recycled`).
 
-Numbers of a queue follow one another. Where one is missing, what comes before it is left from an
-earlier use (kept for recycling, when files after it were deleted), and raft-engine ignores it.
-Source: raft-engine's src/file_pipe_log/pipe_builder.rs.
+File numbers in a queue are consecutive. Files before a missing number are leftovers kept for
+recycling, which Raft Engine ignores. Source: raft-engine's src/file_pipe_log/pipe_builder.rs.
 """
 
 from __future__ import annotations
@@ -34,12 +32,14 @@ _ATTEMPTS = 200
 
 
 class LogFiles:
-    """The open files of a log, each queue's in order, the rewrite queue first."""
+    """The open files of a Raft Engine log in replay order: the rewrite queue, then the append
+    queue.
+    """
 
     def __init__(self, folders: Sequence[Path], open_file: OpenFile) -> None:
-        """Open the files in `folders`, the log's own and one it spills to if it has one.
+        """Open the files in `folders`: the log's directory and its spill directory, if any.
 
-        Raises SourceError where they cannot be read, CorruptionError where there are none.
+        Raise SourceError if they are unreadable, and CorruptionError if there are none.
         """
         self._folders, self._open_file = folders, open_file
         self.files: tuple[LogFile, ...] = ()
@@ -48,8 +48,8 @@ class LogFiles:
             if self._try_open():
                 return
         raise SourceError(
-            f"{folders[0]}: the store changed the raft log's files {_ATTEMPTS} times while bkctl "
-            "opened them; try again when it is less busy"
+            f"{folders[0]}: the store changed the Raft log's files {_ATTEMPTS} times while bkctl "
+            "opened them; try again when the store is less busy"
         )
 
     def __enter__(self) -> LogFiles:
@@ -59,46 +59,47 @@ class LogFiles:
         self.close()
 
     def close(self) -> None:
-        """Let the files go; may be called twice."""
+        """Close the files; may be called twice."""
         for file in self.files:
             file.reader.close()
         self.files = ()
 
     def is_newest(self, file: LogFile) -> bool:
-        """Whether a file is the newest of its queue."""
+        """Return whether a file is the newest of its queue."""
         return all(other.id.queue != file.id.queue or other.id <= file.id for other in self.files)
 
     def is_recycled(self, file: LogFile) -> bool:
-        """Whether a file may have been written over since it was opened."""
-        return file.id.queue is Queue.APPEND and not _is_still(file.path, file.reader)
+        """Return whether a file may have been recycled and overwritten since it was opened."""
+        return file.id.queue is Queue.APPEND and not _is_same_file(file.path, file.reader)
 
     def _try_open(self) -> bool:
         listed = _list(self._folders)
         names, ignored = _without_leftovers(listed)
         if not any(file_id.queue is Queue.APPEND for file_id in names):
             raise CorruptionError(
-                f"{self._folders[0]}: no *.raftlog file in it: the store's raft log is missing"
+                f"{self._folders[0]}: the directory has no *.raftlog file, so the store's Raft "
+                "log is missing"
             )
         allow_descriptors(
-            _open_now() + len(names), self._folders[0], "files, those of the raft log,"
+            _count_open_descriptors() + len(names), self._folders[0], "Raft log files"
         )
         opened: list[LogFile] = []
         try:
             for file_id in sorted(names):
                 opened.append(self._open(file_id, names[file_id]))
             again = _list(self._folders)
-            moved_on = (
+            has_changed = (
                 any(again.get(file.id) != file.path for file in opened)
-                or not all(_is_still(file.path, file.reader) for file in opened)
-                # One that came while they were listed may seem to be behind a hole.
+                or not all(_is_same_file(file.path, file.reader) for file in opened)
+                # A file created during the listing can look as if it followed a gap.
                 or (ignored and again != listed)
             )
         except FileNotFoundError:
-            moved_on = True
+            has_changed = True
         except BaseException:
             _close(opened)
             raise
-        if moved_on:
+        if has_changed:
             _close(opened)
             return False
         self.files, self.ignored = tuple(opened), tuple(ignored)
@@ -110,7 +111,7 @@ class LogFiles:
         except FileNotFoundError:
             raise
         except OSError as e:
-            raise SourceError(f"{path}: cannot be read ({e.strerror})") from None
+            raise SourceError(f"{path}: the Raft log file cannot be read ({e.strerror})") from None
         return LogFile(file_id, path, reader, os.fstat(reader.fileno()).st_size)
 
 
@@ -120,18 +121,22 @@ def _list(folders: Sequence[Path]) -> dict[FileId, Path]:
         try:
             names = os.listdir(folder)
         except OSError as e:
-            raise SourceError(f"{folder}: the raft log cannot be read ({e.strerror})") from None
+            raise SourceError(
+                f"{folder}: the Raft log directory cannot be read ({e.strerror})"
+            ) from None
         for name in names:
             file_id = parse_name(name)
             if file_id is not None:
                 other = found.setdefault(file_id, folder / name)
                 if other != folder / name:
-                    raise CorruptionError(f"{folder / name}: {other} has the same number")
+                    raise CorruptionError(
+                        f"{folder / name}: duplicate Raft log file; {other} has the same number"
+                    )
     return found
 
 
 def _without_leftovers(listed: dict[FileId, Path]) -> tuple[dict[FileId, Path], list[Path]]:
-    """(the files that follow one another up to each queue's newest, the others)."""
+    """Split files into the consecutive ones up to each queue's newest, and the leftovers."""
     kept: dict[FileId, Path] = {}
     ignored: list[Path] = []
     wanted: FileId | None = None
@@ -145,15 +150,15 @@ def _without_leftovers(listed: dict[FileId, Path]) -> tuple[dict[FileId, Path], 
     return kept, ignored
 
 
-def _is_still(path: Path, reader: LogFileReader) -> bool:
-    """Whether an open file is still found by the name it was opened by."""
+def _is_same_file(path: Path, reader: LogFileReader) -> bool:
+    """Return whether `path` still refers to the open file."""
     try:
         return os.path.samestat(os.stat(path), os.fstat(reader.fileno()))
     except FileNotFoundError:
         return False
 
 
-def _open_now() -> int:
+def _count_open_descriptors() -> int:
     try:
         return len(os.listdir("/proc/self/fd"))
     except OSError:

@@ -1,6 +1,7 @@
-"""The raft log in raft-engine's files: pinned, read once through, then asked for entries.
+"""Reads a Raft log from Raft Engine's files: snapshots them, scans them once, then serves entries.
 
-Reading it through keeps no entries, only in which batches those lie that are wanted (`table`).
+The scan keeps no entries in memory, only an index of the batches that hold the needed ones
+(`region_index`).
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ _ITEM_BYTES = 300
 
 
 class RaftEngineLog(RaftLog):
-    """The log as it was read; open as long as the PinnedRaftEngine it is of."""
+    """An indexed Raft Engine log, usable until its PinnedRaftEngine is closed."""
 
     def __init__(
         self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
     ) -> None:
-        """Answer by `tables`, whose places `blocks` reads."""
+        """Serve entries using the index `tables`, reading their batches through `blocks`."""
         self.path, self.notes = path, tuple(notes)
         self._tables, self._blocks = tables, blocks
 
@@ -70,20 +71,22 @@ class RaftEngineLog(RaftLog):
         return None if table is None else (table.first, table.end - 1)
 
     def _entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
-        for start, behind, place in self._tables[region_id].runs(low, high):
+        for start, stop, place in self._tables[region_id].runs(low, high):
             block, where = self._blocks.block(place), self._blocks.where(place)
-            for index in range(start, behind):
+            for index in range(start, stop):
                 try:
                     data = block.entry(region_id, index)
                 except CorruptionError as e:
-                    raise CorruptionError(f"{where} makes no sense: {e}") from None
+                    raise CorruptionError(f"{where} is invalid: {e}") from None
                 if data is None:
-                    raise CorruptionError(f"{where}: entry {index} of region {region_id} is gone")
+                    raise CorruptionError(
+                        f"{where}: Raft log entry {index} of Region {region_id} is missing"
+                    )
                 yield parse_entry(data, region_id, index, where)
 
 
 class PinnedRaftEngine:
-    """A context manager: raft-engine's files as they were, to be read later."""
+    """A context manager that holds a snapshot of Raft Engine's files for later reading."""
 
     def __init__(
         self,
@@ -93,12 +96,11 @@ class PinnedRaftEngine:
         point_in_time: bool = False,
         open_file: OpenFile = PlainFile,
     ) -> None:
-        """Open the files in `folders`: the log's own, and the one it spills to if it has one.
+        """Open the files in `folders`: the log's directory and its spill directory, if any.
 
-        `copy_to` is a folder that takes a private copy of the batches that are still wanted once
-        the log is read, as is needed while the store is running. `point_in_time` takes what lies
-        before a damage in the newest file. Raises SourceError where the files cannot be read,
-        CorruptionError where there are none.
+        For a running store, `copy_to` is a directory for a private copy of the batches that are
+        still needed after the scan. `point_in_time` keeps the data before corruption in the newest
+        file. Raise SourceError if the files are unreadable, and CorruptionError if there are none.
         """
         self._folders, self._open_file = folders, open_file
         self._copy_to, self._point_in_time = copy_to, point_in_time
@@ -112,18 +114,18 @@ class PinnedRaftEngine:
         self.close()
 
     def close(self) -> None:
-        """Let the files go; may be called twice."""
+        """Close the files; may be called twice."""
         self._files.close()
         if self._copy is not None:
             self._copy.reader.close()
             self._copy = None
 
     def read(self, keep_from: Mapping[int, int]) -> RaftEngineLog:
-        """Read all files of the log.
+        """Scan all files and return the indexed log.
 
-        Of a region in `keep_from`, entries before its index are kept if they are in the batch of
-        the newest one, too. Files that the running store wrote over since are opened anew: the log
-        is of a later moment then.
+        For a Region in `keep_from`, entries before that index are kept only if they share a batch
+        with the newest entry. If the running store has overwritten files, all are opened again, and
+        the log reflects a later time.
         """
         for _ in range(_ATTEMPTS):
             log = self._try_read(keep_from)
@@ -132,8 +134,8 @@ class PinnedRaftEngine:
             self._files.close()
             self._pin()
         raise SourceError(
-            f"{self._folders[0]}: the store wrote its raft log over {_ATTEMPTS} times while "
-            "bkctl read it; try again when it is less busy"
+            f"{self._folders[0]}: the store overwrote its Raft log {_ATTEMPTS} times while bkctl "
+            "read it; try again when the store is less busy"
         )
 
     def _pin(self) -> None:
@@ -149,9 +151,11 @@ class PinnedRaftEngine:
             raise
 
     def _try_read(self, keep_from: Mapping[int, int]) -> RaftEngineLog | None:
-        """The log; None if files were written over before they were read."""
-        # A running store may have compacted what its kv store lacked when that was pinned. One that
-        # is down has lost it, by TiKV's own rule, though it may still lie about.
+        """Scan the files and return the log, or None if a file was overwritten
+        before it was read.
+        """
+        # A running store may have compacted entries that the KV store snapshot still needs. For a
+        # stopped store, TiKV treats compacted entries as lost, even if they are still on disk.
         replay = Replay(keep_from, keeps_compacted=self._copy_to is not None)
         files: list[tuple[LogFile, int]] = []
         for slot, file in enumerate(self._files.files):
@@ -173,7 +177,10 @@ class PinnedRaftEngine:
         tables = replay.finish()
         blocks = BatchBlocks(files)
         notes = [
-            f"{path}: left out: files are missing between it and the newest, as after a recycling"
+            (
+                f"{path}: skipped this Raft log file: files between it and the newest are missing, "
+                "which is normal after log recycling"
+            )
             for path in self._files.ignored
         ]
         if self._copy_to is not None:
@@ -197,11 +204,9 @@ def _replay_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
             raise CorruptionError(f"{file.path}: the log batch at offset {offset}: {e}") from None
 
 
-# A private copy of the batches that a log still needs, for a store that goes on running.
-#
-# It recycles its files: what they held is gone once they are written over. So the batches whose
-# entries are wanted are copied when the log is opened, which are few where applied entries are not
-# kept. They stay as they were, but that their items' checksums are not signed any more.
+# A running store recycles its files, which destroys their content. The batches with needed entries
+# are therefore copied when the log is opened; there are few, as applied entries are not kept. The
+# copies are identical, except that the signature is removed from the items' checksums.
 
 _SLOT = 0
 _ID = FileId(Queue.APPEND, 0)
@@ -209,11 +214,10 @@ UNSIGNED = 0
 
 
 def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
-    """Copy the batches that `tables` have entries in, and have them point into the copy.
+    """Copy the batches that `tables` refer to into one file, and point `tables` at the copy.
 
-    It is the only file of theirs then, UNSIGNED. It has no name in `folder`, and is gone with its
-    reader. Raises StorageError where it cannot be written, CorruptionError for a batch that is not
-    sound any more.
+    The file is UNSIGNED, and is unlinked from `folder`, so it disappears when its reader closes.
+    Raise StorageError if it cannot be written, and CorruptionError if a batch is no longer valid.
     """
     none = np.zeros(0, np.uint64)
     old = np.unique(np.concatenate([none, *(np.array(table.places) for table in tables)]))
@@ -241,17 +245,18 @@ def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: P
 
 
 class Block:
-    """The entries of one batch: their plain bytes, and the items that say where each lies."""
+    """The entries of one log batch: their uncompressed data, and the items with their offsets."""
 
     def __init__(self, plain: bytes, items: list[Item]) -> None:
-        """Of a batch's `plain` entries and all its items."""
         self._plain, self._items = plain, items
         self._spans: dict[int, list[BatchSpan]] = {}
-        # What it takes of memory, in bytes, or somewhat more.
+        # An upper estimate of the memory used, in bytes.
         self.size = len(plain) + _ITEM_BYTES * len(items) + sum(len(i.value) for i in items) * 8
 
     def entry(self, region_id: int, index: int) -> bytes | None:
-        """An entry's bytes; None if it is not in the batch, CorruptionError if it cannot be."""
+        """Return an entry's bytes, or None if it is not here; raise CorruptionError for bad
+        offsets.
+        """
         spans = self._spans.get(region_id)
         if spans is None:
             spans = read_spans(self._items, region_id, len(self._plain))
@@ -264,25 +269,29 @@ class Block:
 
 
 class BatchBlocks:
-    """The blocks of a list of files, by their batches' places (`table`)."""
+    """A caching reader of the log batches in a list of files, addressed by
+    place (`region_index`).
+    """
 
     def __init__(self, files: Sequence[tuple[LogFile, int]]) -> None:
-        """Read from `files`, each with its signature; places number them in this order."""
+        """Read from `files`, pairs of a file and its signature; a place holds an index into this
+        list.
+        """
         self._files = files
         self._cache: OrderedDict[int, Block] = OrderedDict()
         self._cached = 0
 
     def where(self, place: int) -> str:
-        """A place in words."""
+        """Describe a batch's file and offset for an error message."""
         slot, offset = split_place(place)
         return f"{self._files[slot][0].path}: the log batch at offset {offset}"
 
     def signature(self, place: int) -> int:
-        """What the items' checksum of the batch at `place` is XORed with."""
+        """Return the value that the items' checksum of the batch at `place` is XORed with."""
         return self._files[split_place(place)[0]][1]
 
     def block(self, place: int) -> Block:
-        """The block of the batch at `place`; CorruptionError where it is damaged by now."""
+        """Return the decoded batch at `place`; raise CorruptionError if it is now corrupt."""
         cached = self._cache.get(place)
         if cached is not None:
             self._cache.move_to_end(place)
@@ -292,7 +301,7 @@ class BatchBlocks:
             items = read_items(stored[header.items_at : -CHECKSUM_SIZE])
             block = Block(plain_entries(memoryview(stored), header), items)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.where(place)} makes no sense: {e}") from None
+            raise CorruptionError(f"{self.where(place)} is invalid: {e}") from None
         self._cache[place] = block
         self._cached += block.size
         while self._cached > _CACHE_BYTES and len(self._cache) > 1:
@@ -300,17 +309,18 @@ class BatchBlocks:
         return block
 
     def stored(self, place: int) -> tuple[bytes, BatchHeader]:
-        """The whole batch at `place`, checksums verified; CorruptionError if it is not sound."""
+        """Return the stored bytes and header of the batch at `place`, or raise CorruptionError."""
         slot, offset = split_place(place)
         file, signature = self._files[slot]
         try:
             header = read_header(file.read_at(offset, HEADER.size))
             if header.size > file.size - offset:
-                raise CorruptionError("it is cut short")
+                raise CorruptionError("the log batch is truncated")
             data = file.read_at(offset, header.size)
             check_sums(memoryview(data), header, signature)
         except CorruptionError as e:
             raise CorruptionError(
-                f"{self.where(place)} is damaged: {e}, though it was sound when the log was opened"
+                f"{self.where(place)} is corrupt: {e}, although it was valid when the Raft log "
+                "was opened"
             ) from None
         return data, header

@@ -1,14 +1,13 @@
-"""Walks the log batches of one file, and tells the end that a crash leaves from damage.
+"""Iterates over the log batches of one file, and distinguishes a torn tail from corruption.
 
-Every checksum is verified, that of the entries too; entries are not decompressed. Where no batch
-can be read, that is
+All checksums are verified, but entries are not decompressed. An unreadable batch means:
 
-    damage    if it is not its queue's newest file: what was written later follows;
-    the end   if there are only zeros from here on, or nothing;
-    damage    if a sound batch follows (`search`), or it fits its checksums but makes no sense;
-    the end   else: a batch half written when the machine stopped, or what an earlier use left.
+    corruption   if the file is not its queue's newest, because later writes follow;
+    the end      if only zeros, or nothing, follow;
+    corruption   if a valid batch follows (`batch_search`), or only its checksums are valid;
+    the end      otherwise: a write torn by a crash, or stale data in a recycled file.
 
-TiKV takes whatever it cannot read in the newest file for its end.
+TiKV treats anything unreadable in the newest file as the end of the log.
 """
 
 from __future__ import annotations
@@ -39,22 +38,22 @@ _WINDOW = 4 << 20
 _ZEROS = bytes(_WINDOW)
 
 
-class _NonsenseError(CorruptionError):
-    """A batch that fits its checksums and yet makes no sense."""
+class _MalformedBatchError(CorruptionError):
+    """A log batch has valid checksums but cannot be parsed."""
 
 
 class FoundBatch(NamedTuple):
-    """A batch of a file: where it is, in bytes, and its items."""
+    """A log batch's byte offset in its file, and its items."""
 
     offset: int
     items: list[Item]
 
 
 class Walk:
-    """Iterates over a file's batches.
+    """An iterator over the log batches of one file.
 
-    `signature` is the file's, once it is begun; once it came to an end that is not a clean one,
-    `torn_at` is where that begins.
+    `signature` is set when the iteration starts. If the file does not end cleanly, `torn_at` is set
+    to the offset of the torn tail.
     """
 
     def __init__(
@@ -65,10 +64,10 @@ class Walk:
         until: int | None = None,
         point_in_time: bool = False,
     ) -> None:
-        """Walk `file`, which is its queue's newest or not.
+        """Prepare to read `file`; `is_newest` says whether it is the newest of its queue.
 
-        It ends at `until` if there is a sound batch there. `point_in_time` takes what lies before a
-        damage in the newest file. Raises CorruptionError for other damage while it goes.
+        Iteration stops at the first valid batch at or after `until`. With `point_in_time`,
+        corruption in the newest file ends the iteration; other corruption raises CorruptionError.
         """
         self._file, self._is_newest, self._until = file, is_newest, until
         self._point_in_time = point_in_time
@@ -89,12 +88,12 @@ class Walk:
             try:
                 size, items = self._batch(pos)
             except CorruptionError as e:
-                pos_behind = self._behind_padding(pos)
-                if pos_behind is None:
+                next_pos = self._skip_padding(pos)
+                if next_pos is None:
                     if self._is_end(pos, e):
                         return
                     continue
-                pos = pos_behind
+                pos = next_pos
             else:
                 if self._until is not None and pos >= self._until:
                     return
@@ -102,7 +101,9 @@ class Walk:
                 pos += size
 
     def written_until(self) -> int:
-        """Where headers that follow one another end: what is written by now is not behind it."""
+        """Return the offset at which the chain of batch headers ends, which bounds the written
+        data.
+        """
         format_ = self._read_format()
         if format_ is None:
             return self._file.size
@@ -112,14 +113,14 @@ class Walk:
             try:
                 pos += read_header(self._file.read_at(pos, HEADER.size)).size
             except CorruptionError:
-                behind = self._behind_padding(pos)
-                if behind is None:
+                next_pos = self._skip_padding(pos)
+                if next_pos is None:
                     break
-                pos = behind
+                pos = next_pos
         return pos
 
     def _read_format(self) -> FileFormat | None:
-        """The file's format; None if a crash left it without a header."""
+        """Return the file's format, or None if a crash left the file without a header."""
         data = self._file.read_at(0, MAX_HEADER_SIZE)
         try:
             return read_format(data)
@@ -130,13 +131,13 @@ class Walk:
             ):
                 self.torn_at = 0
                 return None
-            raise self._damage(0, e) from None
+            raise self._corruption_error(0, e) from None
 
     def _batch(self, pos: int) -> tuple[int, list[Item]]:
         header = read_header(self._bytes(pos, HEADER.size))
         size = header.size
         if pos + size > self._file.size:
-            raise CorruptionError("it is cut short")
+            raise CorruptionError("the log batch is truncated")
         if size > _WINDOW:
             return size, self._large_batch(pos, header)
         stored = self._bytes(pos, size)
@@ -144,45 +145,54 @@ class Walk:
         return size, _items(bytes(stored[header.items_at : size - CHECKSUM_SIZE]))
 
     def _large_batch(self, pos: int, header: BatchHeader) -> list[Item]:
-        """The items of a batch too large for the window, whose checksums are run over in parts."""
+        """Return the items of a batch larger than the read window, verifying
+        checksums in chunks.
+        """
         file = self._file
         items_at, end = pos + header.items_at, pos + header.size
         if checksum(file, items_at, end) != self.signature:
-            raise CorruptionError("its items do not fit their checksum")
+            raise CorruptionError("the checksum of the log batch's items is wrong")
         if header.items_at > HEADER.size and checksum(file, pos + HEADER.size, items_at) != 0:
-            raise CorruptionError("its entries do not fit their checksum")
+            raise CorruptionError("the checksum of the log batch's entries is wrong")
         return _items(file.read_at(items_at, header.size - header.items_at - CHECKSUM_SIZE))
 
     def _bytes(self, pos: int, size: int) -> memoryview:
-        """The bytes at `pos`, read ahead; fewer only at the file's end."""
+        """Return `size` bytes at `pos` through the read-ahead window; fewer only at the end of
+        file.
+        """
         start = pos - self._window_at
         if not 0 <= start <= start + size <= len(self._window):
             self._window = self._file.read_at(pos, max(size, _WINDOW))
             self._window_at, start = pos, 0
         return memoryview(self._window)[start : start + size]
 
-    def _behind_padding(self, pos: int) -> int | None:
-        """Where the next batch may begin, if only an alignment's zeros are between; else None."""
+    def _skip_padding(self, pos: int) -> int | None:
+        """Return the next aligned offset if only zero padding precedes it, otherwise None."""
         if self._alignment == 0 or pos % self._alignment == 0:
             return None
-        behind = pos + self._alignment - pos % self._alignment
-        return behind if behind <= self._file.size and self._is_zero(pos, behind) else None
+        next_pos = pos + self._alignment - pos % self._alignment
+        return next_pos if next_pos <= self._file.size and self._is_zero(pos, next_pos) else None
 
     def _is_end(self, pos: int, error: CorruptionError) -> bool:
-        """Whether the file ends where no batch could be read; False if one can be read by now."""
-        if not self._is_newest or (isinstance(error, _NonsenseError) and not self._point_in_time):
-            raise self._damage(pos, error)
+        """Return whether an unreadable batch is the end of the log, or False if it is readable now.
+
+        Raise CorruptionError if it is corrupt.
+        """
+        if not self._is_newest or (
+            isinstance(error, _MalformedBatchError) and not self._point_in_time
+        ):
+            raise self._corruption_error(pos, error)
         if self._is_zero(pos, self._file.size):
             return True
         follower = find_batch(self._file, pos + 1)
         if follower is not None:
-            # A running store may have written both since: then the first is sound now.
+            # A running store may have written both since, which makes the first one valid now.
             self._window = b""
             try:
                 self._batch(pos)
             except CorruptionError:
                 if not self._point_in_time:
-                    raise self._damage(pos, error, follower) from None
+                    raise self._corruption_error(pos, error, follower) from None
             else:
                 return False
         self.torn_at = pos
@@ -198,15 +208,15 @@ class Walk:
             start += len(part)
         return True
 
-    def _damage(
+    def _corruption_error(
         self, pos: int, error: CorruptionError, follower: int | None = None
     ) -> CorruptionError:
-        what = f"{self._file.path}: damaged at offset {pos}: {error}"
+        what = f"{self._file.path}: the Raft log is corrupt at offset {pos}: {error}"
         if follower is None:
             return CorruptionError(what)
         return CorruptionError(
-            f"{what}, and sound log batches follow (at {follower}); --recovery point-in-time takes "
-            "what lies before it, as TiKV would"
+            f"{what}, and valid log batches follow (at {follower}); use --recovery point-in-time "
+            "to keep only the data before the corruption, as TiKV would"
         )
 
 
@@ -214,4 +224,6 @@ def _items(block: bytes) -> list[Item]:
     try:
         return read_items(block)
     except CorruptionError as e:
-        raise _NonsenseError(f"a batch that fits its checksums makes no sense: {e}") from None
+        raise _MalformedBatchError(
+            f"a log batch has valid checksums but cannot be parsed: {e}"
+        ) from None

@@ -1,14 +1,14 @@
-"""Finds a store's raft log: which of the two kinds it is, and where it lies.
+"""Finds a store's Raft log, and determines whether it is in Raft Engine or in RocksDB.
 
     data directory/
-      raft-engine/      raft-engine's files, TiKV's own choice
+      raft-engine/      Raft Engine's files, TiKV's default
       raft/             a RocksDB (or raft-engine/ below it, if raftstore.raftdb-path is set alone)
       last_tikv.toml    the settings that TiKV last ran with; paths in it may be of another machine
-      MIGRATING-RAFT    path of one kind, and "//": the log is being copied from there to the other
+      MIGRATING-RAFT    a path and "//": the log is being migrated from there to the other engine
 
-Directories that last_tikv.toml has in its data directory are looked for in the one at hand, others
-only where there is no log in that.
-Source: TiKV's src/config/mod.rs, components/tikv_util/src/config.rs (RaftDataStateMachine).
+Paths that last_tikv.toml places inside its data directory are resolved against the actual data
+directory. Other paths are used only if the data directory has no Raft log. Source: TiKV's
+src/config/mod.rs, components/tikv_util/src/config.rs (RaftDataStateMachine).
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ _MARKER_END = "//"
 
 
 class EnginePlace(Struct, frozen=True):
-    """A raft log in raft-engine's files: its folder, and the one it spills to if it has one."""
+    """The location of a Raft Engine log: its directory, and its spill directory if it has one."""
 
     folders: tuple[Path, ...]
 
 
 class RocksPlace(Struct, frozen=True):
-    """A raft log in a RocksDB: its directory, and that of its write-ahead logs if it is told."""
+    """The location of a Raft log in RocksDB: its directory, and its WAL directory if configured."""
 
     path: Path
     wal_dir: Path | None
 
 
 def find_raft_log(data_dir: Path) -> EnginePlace | RocksPlace | None:
-    """Where the raft log of the store in `data_dir` is; None if there is none.
+    """Return the location of the Raft log of the store in `data_dir`, or None if there is none.
 
-    Raises SourceError where there are two, or the settings cannot be read.
+    Raise SourceError if there are two Raft logs, or if last_tikv.toml cannot be read.
     """
     settings = _Settings(data_dir)
     engine = next(filter(_has_engine, settings.engines()), None)
@@ -52,8 +52,8 @@ def find_raft_log(data_dir: Path) -> EnginePlace | RocksPlace | None:
         source = settings.migration_source()
         if source not in (engine, rocks):
             raise SourceError(
-                f"{data_dir}: it has two raft logs, {engine} and {rocks}, and no {_MARKER} that "
-                "says which one counts; move away the one that TiKV does not use"
+                f"{data_dir}: the store has two Raft logs, {engine} and {rocks}, and no {_MARKER} "
+                "file that says which is current; specify the one that TiKV uses with --raft-dir"
             )
         engine, rocks = (engine, None) if source == engine else (None, rocks)
     if engine is not None:
@@ -65,19 +65,19 @@ def find_raft_log(data_dir: Path) -> EnginePlace | RocksPlace | None:
 
 
 def raft_log_at(folder: Path) -> EnginePlace | RocksPlace:
-    """The raft log in `folder`; SourceError where there is none."""
+    """Return the location of the Raft log in `folder`; raise SourceError if there is none."""
     if _has_engine(folder):
         return EnginePlace((folder,))
     if _has_rocksdb(folder):
         return RocksPlace(folder, None)
     raise SourceError(
-        f"{folder}: no raft log is in it (*.raftlog, or a RocksDB); check --raft-dir, which is the "
-        "store's raft-engine/ or raft/"
+        f"{folder}: the directory contains no Raft log (*.raftlog files or a RocksDB); check "
+        "--raft-dir, which must be the store's raft-engine/ or raft/ directory"
     )
 
 
 class _Settings:
-    """What last_tikv.toml says of paths, if there is one."""
+    """The path settings in a store's last_tikv.toml, if the file exists."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
@@ -88,44 +88,52 @@ class _Settings:
         except FileNotFoundError:
             pass
         except OSError as e:
-            raise SourceError(f"{path}: cannot be read ({e.strerror})") from None
+            raise SourceError(
+                f"{path}: TiKV's saved configuration cannot be read ({e.strerror})"
+            ) from None
         except ValueError as e:
             raise SourceError(
-                f"{path}: damaged, it is no TOML: {' '.join(str(e).split())}"
+                f"{path}: TiKV's saved configuration is not valid TOML: {' '.join(str(e).split())}"
             ) from None
 
     def path(self, section: str, name: str) -> Path | None:
-        """A path that is set, moved to where the data directory is now."""
-        told = self._text(section, name)
-        return None if told is None else self._moved(Path(told))
+        """Return a configured path, relocated to the actual data directory, or
+        None if it is unset.
+        """
+        configured = self._text(section, name)
+        return None if configured is None else self._relocate(Path(configured))
 
     def engines(self) -> list[Path]:
-        """Where raft-engine's files may be, the likeliest first."""
+        """Return the possible Raft Engine directories, most likely first."""
         usual = [self._data_dir / "raft-engine", self._data_dir / "raft" / "raft-engine"]
-        return self._with(self.path("raft-engine", "dir"), usual)
+        return self._candidates(self.path("raft-engine", "dir"), usual)
 
     def rocksdbs(self) -> list[Path]:
-        """Where the RocksDB may be, the likeliest first."""
-        return self._with(self.path("raftstore", "raftdb-path"), [self._data_dir / "raft"])
+        """Return the possible Raft RocksDB directories, most likely first."""
+        return self._candidates(self.path("raftstore", "raftdb-path"), [self._data_dir / "raft"])
 
     def migration_source(self) -> Path | None:
-        """The log that counts while TiKV copies it to the other kind."""
+        """Return the path of the valid Raft log during a migration between engines, or None."""
         try:
-            told = (self._data_dir / _MARKER).read_text("utf-8")
+            configured = (self._data_dir / _MARKER).read_text("utf-8")
         except (OSError, ValueError):
             return None
         return (
-            self._moved(Path(told.removesuffix(_MARKER_END)))
-            if told.endswith(_MARKER_END)
+            self._relocate(Path(configured.removesuffix(_MARKER_END)))
+            if configured.endswith(_MARKER_END)
             else None
         )
 
-    def _with(self, told: Path | None, usual: list[Path]) -> list[Path]:
-        if told is None:
+    def _candidates(self, configured: Path | None, usual: list[Path]) -> list[Path]:
+        if configured is None:
             return usual
-        return [told, *usual] if told.is_relative_to(self._data_dir) else [*usual, told]
+        return (
+            [configured, *usual]
+            if configured.is_relative_to(self._data_dir)
+            else [*usual, configured]
+        )
 
-    def _moved(self, path: Path) -> Path:
+    def _relocate(self, path: Path) -> Path:
         old = self._text("storage", "data-dir")
         if old is not None and path.is_relative_to(old):
             return self._data_dir / path.relative_to(old)
@@ -154,4 +162,6 @@ def _names(folder: Path) -> list[str]:
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as e:
-        raise SourceError(f"{folder}: cannot be read ({e.strerror})") from None
+        raise SourceError(
+            f"{folder}: the directory cannot be read to search for the Raft log ({e.strerror})"
+        ) from None

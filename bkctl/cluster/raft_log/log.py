@@ -1,6 +1,6 @@
-"""What all raft logs answer, wherever TiKV keeps them, and what an entry commands.
+"""Defines the interface common to both Raft log engines, and parses the command in an entry.
 
-Indexes are raft's: entries of a region are numbered from 1 on, without a gap; ranges are half open.
+Indexes are Raft's: a Region's entries are numbered consecutively from 1. Ranges are half-open.
 Source: TiKV's components/raft_log_engine, components/keys.
 """
 
@@ -20,25 +20,25 @@ from bkctl.errors import CorruptionError
 
 Command = raft_cmdpb_pb2.RaftCmdRequest
 
-_SIMPLE_WRITE = 0  # how the compact form of writes begins that partitioned stores use
+_SIMPLE_WRITE = 0  # the first byte of the compact write format of partitioned-raft-kv stores
 
 
 class StoreKey(Enum):
-    """What a raft log knows of the store itself: (key in raft-engine, key in RocksDB)."""
+    """The keys of store-level records in a Raft log: (key in Raft Engine, key in RocksDB)."""
 
     IDENT = (b"\x01", b"\x01\x01")
     RECOVER_STATE = (b"\x05", b"\x01\x03")
 
 
 class RaftLog(ABC):
-    """An open raft log. It stays as it was when it was pinned, whatever the store does.
+    """An open snapshot of a Raft log, unaffected by later writes of the store. Not thread-safe.
 
-    Entries behind the last index of a region's RaftLocalState do not count: they were replaced by
-    fewer, and may still lie about. Methods raise CorruptionError for damage, naming file and place,
-    SourceError for what cannot be read. Not for use by two threads at a time.
+    Entries after the last index in a Region's RaftLocalState are ignored: they were superseded, but
+    may still be on disk. Methods raise CorruptionError, with the file and offset, for corrupt data,
+    and SourceError for unreadable files.
 
-    `path` is the store's own directory of the log, for messages; `notes` say, a line each, which
-    files were left out.
+    `path` is the store's own Raft log directory, for messages. `notes` has one line for each
+    skipped file.
     """
 
     path: Path
@@ -46,58 +46,60 @@ class RaftLog(ABC):
 
     @abstractmethod
     def region_ids(self) -> list[int]:
-        """The regions that it has anything of, in order."""
+        """Return the sorted IDs of the Regions that have any data in the log."""
 
     @abstractmethod
     def raft_local_state(self, region_id: int) -> raft_serverpb_pb2.RaftLocalState | None:
-        """What a region's peer has promised, and its last index; None if there is no record."""
+        """Return a Region's Raft hard state and last index, or None if there is no record."""
 
     @abstractmethod
     def store_value(self, key: StoreKey) -> bytes | None:
-        """A record of the store's own; None if there is none."""
+        """Return the value of a store-level record, or None."""
 
     @abstractmethod
     def _stored(self, region_id: int) -> tuple[int, int] | None:
-        """(first, last) of a region's entries, those too that do not count; None without any."""
+        """Return the first and last stored index of a Region, including superseded entries, or
+        None.
+        """
 
     @abstractmethod
     def _entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
-        """The entries `[low, high)`, one at least, which are held."""
+        """Yield the entries in `[low, high)`, a non-empty range that the log holds."""
 
     def first_index(self, region_id: int) -> int | None:
-        """The first entry it holds of a region; None if it holds none."""
+        """Return the index of a Region's first entry, or None if it has no entries."""
         held = self._held(region_id)
         return held.start if held else None
 
     def last_index(self, region_id: int) -> int | None:
-        """The last entry it holds of a region; None if it holds none."""
+        """Return the index of a Region's last entry, or None if it has no entries."""
         held = self._held(region_id)
         return held[-1] if held else None
 
     def term_of(self, region_id: int, index: int) -> int | None:
-        """The term of an entry; None if it does not hold it."""
+        """Return the term of an entry, or None if the log does not hold the entry."""
         if index not in self._held(region_id):
             return None
         return next(self._entries(region_id, index, index + 1)).term
 
     def entries(self, region_id: int, low: int, high: int) -> Iterator[eraftpb_pb2.Entry]:
-        """The entries `[low, high)` of a region, in order, a batch in memory at a time.
+        """Return an iterator over a Region's entries in `[low, high)`, loading one batch at a time.
 
-        Raises CorruptionError at once if it does not hold them all.
+        Raise CorruptionError immediately if any of them is missing.
         """
         if low >= high:
             return iter(())
         held = self._held(region_id)
         if low not in held or high - 1 not in held:
-            what = f"{held.start} to {held[-1]}" if held else "none of it"
+            what = f"{held.start} to {held[-1]}" if held else "no entries of this Region"
             raise CorruptionError(
-                f"{self.path}: region {region_id}: entries {low} to {high - 1} are wanted of the "
-                f"raft log, which holds {what}"
+                f"{self.path}: Region {region_id}: entries {low} to {high - 1} are needed, but "
+                f"the Raft log holds {what}"
             )
         return self._entries(region_id, low, high)
 
     def _held(self, region_id: int) -> range:
-        """The indexes of the entries that count."""
+        """Return the range of indexes of a Region's valid entries."""
         stored = self._stored(region_id)
         if stored is None:
             return range(0)
@@ -107,52 +109,58 @@ class RaftLog(ABC):
 
 
 class PinnedRaftLog(Protocol):
-    """A context manager: a raft log whose files are held, to be read later."""
+    """A context manager that holds a Raft log's files open for later reading."""
 
     def __enter__(self) -> PinnedRaftLog: ...
 
     def __exit__(self, *error: object) -> None: ...
 
     def close(self) -> None:
-        """Let the files go, and the log that was read of them; may be called twice."""
+        """Close the files and the log that was read from them; may be called twice."""
 
     def read(self, keep_from: Mapping[int, int]) -> RaftLog:
-        """Read it through; once only. The log stays open as long as this.
+        """Read the log, which stays open as long as this object; call this only once.
 
-        Of the regions in `keep_from`, entries from the index given on are kept, and earlier ones
-        need not be; of a running store's even if the log says that they were compacted since (the
-        kv store was pinned before). Of others all are kept that are not compacted.
+        For a Region in `keep_from`, entries from that index on are kept, and earlier ones may be
+        dropped. For a running store this includes entries compacted since, because the KV store
+        snapshot is older. For other Regions, all uncompacted entries are kept.
 
-        Raises CorruptionError for damage, SourceError for what cannot be read or changes too fast,
-        StorageError where temporary files cannot be written.
+        Raise CorruptionError for corrupt data, SourceError if the files are unreadable or change
+        too fast, and StorageError if temporary files cannot be written.
         """
 
 
 def parse_state(value: bytes, region_id: int, path: Path) -> raft_serverpb_pb2.RaftLocalState:
-    """Read a RaftLocalState; CorruptionError names region and `path` for anything else."""
+    """Parse a RaftLocalState; raise CorruptionError, naming the Region and `path`, if it is
+    invalid.
+    """
     try:
         return parse(raft_serverpb_pb2.RaftLocalState, value)
     except CorruptionError as e:
         raise CorruptionError(
-            f"{path}: region {region_id}: its raft state is damaged: {e}"
+            f"{path}: Region {region_id}: the Raft state is corrupt: {e}"
         ) from None
 
 
 def parse_entry(data: bytes, region_id: int, index: int, where: str) -> eraftpb_pb2.Entry:
-    """Read the entry that is to have `index`; CorruptionError names region and `where`."""
+    """Parse the entry expected at `index`; raise CorruptionError, starting with `where`, if
+    invalid.
+    """
     try:
         entry = parse(eraftpb_pb2.Entry, data)
         if entry.index != index:
-            raise CorruptionError(f"it has index {entry.index}")
+            raise CorruptionError(f"the stored entry has index {entry.index}")
     except CorruptionError as e:
         raise CorruptionError(
-            f"{where}: entry {index} of region {region_id} is damaged: {e}"
+            f"{where}: entry {index} of Region {region_id} is corrupt: {e}"
         ) from None
     return entry
 
 
 def command_of(entry: eraftpb_pb2.Entry) -> Command | None:
-    """The command of an entry; None for one without. CorruptionError for what is none."""
+    """Return the command in a Raft entry, or None if it is empty; raise
+    CorruptionError if invalid.
+    """
     data = entry.data
     if entry.entry_type == eraftpb_pb2.EntryConfChange:
         data = parse(eraftpb_pb2.ConfChange, data).context
@@ -161,10 +169,13 @@ def command_of(entry: eraftpb_pb2.Entry) -> Command | None:
     elif not data:
         return None
     elif data[0] == _SIMPLE_WRITE:
-        raise CorruptionError("it is of a partitioned store, whose form is not known")
+        raise CorruptionError(
+            "the Raft log entry uses the write format of partitioned-raft-kv, which is not "
+            "supported"
+        )
     else:
         try:
-            # Most have no field that is not known: that is seen at a sixth of the price.
+            # Fast path for commands without unknown fields, at a sixth of the cost.
             command = Command.FromString(data)
             size = command.ByteSize()
             command.DiscardUnknownFields()

@@ -1,17 +1,16 @@
-"""One file of raft-engine's: its name, its header, and how it is read.
+"""Parses the name and header of a Raft Engine file, and reads its bytes.
 
-    NNNNNNNNNNNNNNNN.raftlog    append queue: what was written, in order; 16 digits from 1 on
-    NNNNNNNNNNNNNNNN.rewrite    rewrite queue: what old append files held that is still wanted
+    NNNNNNNNNNNNNNNN.raftlog    append queue: all writes, in order; 16 digits, starting at 1
+    NNNNNNNNNNNNNNNN.rewrite    rewrite queue: data from old append files that is still needed
 
     | RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5 | version (8, BE): 1 or 2 |
     | alignment (8, BE), in version 2 only; 0 for none |
-    | log batch | log batch | … | zeros, or what an earlier use of the file left |     (`batch`)
+    | log batch | log batch | … | zeros, or stale data of a recycled file |     (`batch`)
 
-With an alignment, zeros fill up to its next multiple wherever no batch begins. Space is set aside
-ahead of what is written; it is given back when the next file is begun. An append file that nobody
-needs any more keeps its name until it is renamed, and written over from its start, to become the
-newest (it is recycled); the version is 2 then.
-Source: raft-engine's src/file_pipe_log/{format,log_file,pipe}.rs.
+With an alignment, zeros may pad to its next multiple between batches. Space is preallocated, and
+released when the next file is started. An append file that is no longer needed keeps its name until
+it is recycled: renamed to become the newest file and overwritten from the start. Recycling requires
+version 2. Source: raft-engine's src/file_pipe_log/{format,log_file,pipe}.rs.
 """
 
 from __future__ import annotations
@@ -36,28 +35,28 @@ _NAME = re.compile(r"(\d{16})\.(raftlog|rewrite)")
 
 
 class Queue(IntEnum):
-    """The two rows of files; the rewrite queue is read first, the append queue over it."""
+    """Raft Engine's two file sequences; the rewrite queue is replayed before the append queue."""
 
     REWRITE = 0
     APPEND = 1
 
 
 class FileId(Struct, frozen=True, order=True):
-    """A file's place: its queue, and its number in it."""
+    """The identity of a Raft Engine file: its queue and its sequence number."""
 
     queue: Queue
     number: int
 
 
 class FileFormat(Struct, frozen=True):
-    """What a file's header says; `start` is where batches begin, in bytes."""
+    """The fields of a file header; `start` is the byte offset of the first batch."""
 
     version: int
     alignment: int
     start: int
 
     def signature(self, number: int) -> int:
-        """What items' checksums are XORed with in the file of this number."""
+        """Return the value that item checksums are XORed with in the file with this number."""
         return number & _SIGNATURE_MASK if self.version > 1 else 0
 
 
@@ -65,23 +64,23 @@ class LogFileReader(Protocol):
     """An open file; it stays readable when the store removes or renames it."""
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """The bytes at `offset`, fewer than `size` only where the file ends; may raise OSError."""
+        """Read `size` bytes at `offset`, or fewer at the end of the file; may raise OSError."""
 
     def fileno(self) -> int:
-        """Its descriptor."""
+        """Return the file descriptor."""
 
     def close(self) -> None:
-        """Let it go; may be called twice."""
+        """Close the file; may be called twice."""
 
 
 OpenFile = Callable[[Path], LogFileReader]
 
 
 class PlainFile:
-    """A FileReader of a file that is not encrypted."""
+    """A LogFileReader for an unencrypted file."""
 
     def __init__(self, path: Path) -> None:
-        """Open it; may raise OSError."""
+        """Open the file; may raise OSError."""
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
     def read_at(self, offset: int, size: int) -> bytes:
@@ -105,7 +104,7 @@ class PlainFile:
 
 
 class LogFile(Struct, frozen=True):
-    """A file of the log, open; no more than `size` bytes of it are read."""
+    """An open Raft Engine file, of which only the first `size` bytes are read."""
 
     id: FileId
     path: Path
@@ -113,15 +112,19 @@ class LogFile(Struct, frozen=True):
     size: int
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """The bytes at `offset`, fewer only at the end; SourceError where they cannot be read."""
+        """Read `size` bytes at `offset`, or fewer at the end; raise SourceError
+        if the read fails.
+        """
         try:
             return self.reader.read_at(offset, max(0, min(size, self.size - offset)))
         except OSError as e:
-            raise SourceError(f"{self.path}: cannot be read ({e.strerror})") from None
+            raise SourceError(
+                f"{self.path}: the Raft log file cannot be read ({e.strerror})"
+            ) from None
 
 
 def parse_name(name: str) -> FileId | None:
-    """The place of the file of this name; None if it is none of the log's."""
+    """Return the queue and number in a file name, or None if it is not a Raft Engine file."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
@@ -129,23 +132,27 @@ def parse_name(name: str) -> FileId | None:
 
 
 def read_format(data: bytes) -> FileFormat:
-    """Read a file's first MAX_HEADER_SIZE bytes; CorruptionError for what is no header."""
+    """Parse the header in a file's first MAX_HEADER_SIZE bytes, or raise CorruptionError."""
     if not data.startswith(MAGIC):
-        raise CorruptionError("it does not begin with raft-engine's header")
+        raise CorruptionError("the file does not start with a Raft Engine header")
     version = int.from_bytes(data[len(MAGIC) : len(MAGIC) + _NUMBER_SIZE], "big")
     start = _VERSIONS.get(version)
     if start is None:
-        raise CorruptionError(f"its header says version {version}; bkctl knows 1 and 2")
+        raise CorruptionError(
+            f"the Raft Engine file header has version {version}; bkctl supports versions 1 and 2"
+        )
     if len(data) < start:
-        raise CorruptionError("its header is cut short")
+        raise CorruptionError("the Raft Engine file header is truncated")
     alignment = int.from_bytes(data[_VERSIONS[1] : start], "big")
     if alignment & (alignment - 1):
-        raise CorruptionError(f"its header says alignment {alignment}, which is no power of two")
+        raise CorruptionError(
+            f"the Raft Engine file header has alignment {alignment}, which is not a power of two"
+        )
     return FileFormat(version, alignment, start)
 
 
 def is_unfinished_header(data: bytes) -> bool:
-    """Whether `data` is what a crash may leave of a new file's header: its begin, then zeros."""
-    begun = data.rstrip(b"\0")
+    """Return whether `data` is a header torn by a crash: a valid prefix followed by zeros."""
+    written = data.rstrip(b"\0")
     finished = (MAGIC + version.to_bytes(_NUMBER_SIZE, "big") for version in _VERSIONS)
-    return any(header.startswith(begun) for header in finished)
+    return any(header.startswith(written) for header in finished)

@@ -1,9 +1,10 @@
-"""What the log holds of one region: its values, and in which batches its entries lie.
+"""Indexes one Region's data in a Raft Engine log: its values, and the batches that hold its
+entries.
 
-Entries are kept as runs: those of one region in one batch that follow one another. A run is two
-numbers, the index it begins with and its place (`place_of`: which file, where in it its batch
-begins), and reaches up to the next one. So memory goes with the number of batches that hold entries
-still wanted, and an entry's own place is read from its batch when it is asked for.
+Entries are indexed as runs of consecutive entries in one batch. A run is two numbers, its first
+index and its place (`place_of`: the file and the batch's offset), and extends to the next run.
+Memory use is thus proportional to the number of batches with needed entries. An entry's own offset
+is read from its batch on demand.
 
 Source: raft-engine's src/memtable.rs, MemTable.
 """
@@ -17,26 +18,26 @@ from collections.abc import Iterator
 RAFT_STATE_KEY = b"R"
 _OFFSET_BITS = 40
 _OFFSET_MASK = (1 << _OFFSET_BITS) - 1
-# Runs that are gone are dropped from the arrays once they are as many, and half of all.
+# Dropped runs are removed from the arrays once there are this many and they are half of all runs.
 _GARBAGE = 32
 
 
 class HoleError(Exception):
-    """Entries that do not follow those before them: some between were lost."""
+    """A Region's log entries have a gap, so some entries were lost."""
 
 
 def place_of(slot: int, offset: int) -> int:
-    """A batch's place: the number of its file in the list of files, and its offset there."""
+    """Pack a file's index in the file list and a batch's offset into one integer, its "place"."""
     return slot << _OFFSET_BITS | offset
 
 
 def split_place(place: int) -> tuple[int, int]:
-    """(number of the file, offset) of a place."""
+    """Unpack a batch's place into (file index, offset)."""
     return place >> _OFFSET_BITS, place & _OFFSET_MASK
 
 
 class RegionTable:
-    """A region's entries, from `first` up to before `end`, and its values."""
+    """The index of a Region's entries in `[first, end)`, and its key-value records."""
 
     __slots__ = (
         "_compacted",
@@ -55,10 +56,11 @@ class RegionTable:
     def __init__(
         self, region_id: int, keep: int | None = None, *, keeps_compacted: bool = True
     ) -> None:
-        """An empty one, of `region_id`.
+        """Create an empty index for a Region.
 
-        Entries from `keep` on are kept, with `keeps_compacted` even those that are compacted, and
-        no others but for the last run's. None keeps what is not compacted.
+        Only entries from index `keep` on, and those of the last run, are kept; with
+        `keeps_compacted`, even if they are compacted. If `keep` is None, all uncompacted entries
+        are kept.
         """
         self._region_id = region_id
         self._keep, self._keeps_compacted = keep, keeps_compacted
@@ -70,23 +72,23 @@ class RegionTable:
         self.starts, self.places = array("Q"), array("Q")
 
     def trim(self) -> None:
-        """Drop what is left of runs that are gone: `starts` and `places` are all wanted then."""
+        """Remove the dropped runs from `starts` and `places`."""
         del self.starts[: self._gone], self.places[: self._gone]
         self._gone = 0
 
     def is_empty(self) -> bool:
-        """Whether it has neither entries nor values."""
+        """Return whether the Region has neither entries nor values."""
         return self.first == self.end and self.raft_state is None and not self._values
 
     def append(self, first: int, count: int, place: int, *, hole_ok: bool) -> None:
-        """Entries `[first, first + count)` are in the batch at `place`; those from `first` on go.
+        """Record that the batch at `place` holds entries `[first, first + count)`.
 
-        Where entries between the last one and `first` are missing, all before go; HoleError unless
-        `hole_ok`.
+        They replace existing entries from `first` on. If they leave a gap, drop all earlier entries
+        with `hole_ok`, and raise HoleError without it.
         """
         places, keep = self.places, self._keep
         if keep is not None and first + count <= keep and first == self.end and len(places) == 1:
-            # As most are where little is wanted: in place of the last ones.
+            # Fast path for entries that are not needed: they replace the only run.
             self.starts[0], places[0] = first, place
             self.first, self.end = first, first + count
             return
@@ -95,10 +97,10 @@ class RegionTable:
             self.starts.append(first)
             places.append(place)
         self.end = first + count
-        self._thin()
+        self._drop_unneeded()
 
     def compact(self, index: int, *, all_of_them: bool = False) -> None:
-        """Entries below `index` go, `all_of_them` or as far as they need not be kept."""
+        """Drop the entries below `index`, except those to keep, unless `all_of_them` is set."""
         if self.first == self.end:
             return
         self._compacted = max(self._compacted, index)
@@ -118,20 +120,20 @@ class RegionTable:
             self._values[key] = value
 
     def delete(self, key: bytes) -> None:
-        """Drop a value, if it is there."""
+        """Delete a value if it exists."""
         if key == RAFT_STATE_KEY:
             self.raft_state = None
         elif self._values is not None:
             self._values.pop(key, None)
 
     def get(self, key: bytes) -> bytes | None:
-        """A value, or None."""
+        """Return the value for a key, or None."""
         if key == RAFT_STATE_KEY:
             return self.raft_state
         return None if self._values is None else self._values.get(key)
 
     def overlay(self, newer: RegionTable) -> None:
-        """Put what the append queue holds, `newer`, over what the rewrite queue holds."""
+        """Apply the append queue's index, `newer`, on top of this index of the rewrite queue."""
         if newer.first != newer.end:
             self._make_room(newer.first, hole_ok=True)
             for start, _, place in newer.runs(newer.first, newer.end):
@@ -139,32 +141,32 @@ class RegionTable:
                 self.places.append(place)
             self.end = newer.end
             self._compacted = max(self._compacted, newer._compacted)
-            self._thin()
+            self._drop_unneeded()
         if newer.raft_state is not None:
             self.raft_state = newer.raft_state
         for key, value in (newer._values or {}).items():
             self.put(key, value)
 
     def runs(self, low: int, high: int) -> Iterator[tuple[int, int, int]]:
-        """(first index, index behind the last, place) of the runs that make up `[low, high)`."""
+        """Yield (first index, exclusive end index, place) for the runs that cover `[low, high)`."""
         run = bisect_right(self.starts, low, self._gone) - 1
         while low < high:
-            behind = self.starts[run + 1] if run + 1 < len(self.starts) else self.end
-            yield low, min(high, behind), self.places[run]
-            low, run = behind, run + 1
+            run_end = self.starts[run + 1] if run + 1 < len(self.starts) else self.end
+            yield low, min(high, run_end), self.places[run]
+            low, run = run_end, run + 1
 
     def _make_room(self, first: int, hole_ok: bool) -> None:
-        """Drop what entries from `first` on replace, or cannot follow."""
+        """Drop the entries that new entries starting at `first` replace or do not connect to."""
         if first == self.end != self.first:
             return
         if self.first == self.end or first < self.first:
             self._clear(first)
         elif first > self.end:
-            # All may have been compacted, and be kept still.
+            # A gap is legitimate if all kept entries were already compacted.
             if not hole_ok and self._compacted < self.end:
                 raise HoleError(
-                    f"entries of region {self._region_id} go on at {first}, and the last before "
-                    f"them is {self.end - 1}"
+                    f"the Raft log has a gap: the entries of Region {self._region_id} continue at "
+                    f"{first}, but the previous entry is {self.end - 1}"
                 )
             self._clear(first)
         else:
@@ -177,13 +179,13 @@ class RegionTable:
         self._compacted = self._gone = 0
         del self.starts[:], self.places[:]
 
-    def _thin(self) -> None:
+    def _drop_unneeded(self) -> None:
         keep = self._keep
         if keep is not None and self.first < keep:
             self._drop(min(keep, self.starts[-1]))
 
     def _drop(self, index: int) -> None:
-        """Entries below `index` go."""
+        """Drop the entries below `index`."""
         if index <= self.first:
             return
         if index >= self.end:

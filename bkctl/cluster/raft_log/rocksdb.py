@@ -1,12 +1,12 @@
-"""The raft log in a RocksDB of its own, `raft/`, as TiKV kept it before raft-engine, or is told to.
+"""Reads a Raft log from its own RocksDB, `raft/`, which TiKV uses if Raft Engine is not enabled.
 
-In the `default` family, with region ids and indexes as eight bytes, BE:
+Keys are in the `default` column family, with Region IDs and indexes as eight bytes, big-endian:
 
     01 01                          StoreIdent
     01 02 | region id | 01 | index   an entry (bkctl/codec/proto/eraftpb.proto)
     01 02 | region id | 02           RaftLocalState (bkctl/codec/proto/raft_serverpb.proto)
 
-Entries that are compacted, or replaced by fewer, are deleted. Source: TiKV's
+Compacted and superseded entries are deleted. Source: TiKV's
 components/engine_rocks/src/raft_engine.rs and components/keys.
 """
 
@@ -32,15 +32,15 @@ _ID_SIZE = 8
 _PREFIX_SIZE = len(_PREFIX) + _ID_SIZE + 1
 _KEY_SIZE = _PREFIX_SIZE + _ID_SIZE
 _BATCH, _BATCH_BYTES = 1024, 4 << 20
-# Of the many places looked up, most hold a key's few bytes.
+# Most lookups read only a few bytes of one key.
 _NO_READAHEAD = 0
 
 
 class RocksRaftLog(RaftLog):
-    """The log as it was read; open as long as the PinnedRaftRocks it is of."""
+    """A Raft log in RocksDB, usable until its PinnedRaftRocks is closed."""
 
     def __init__(self, path: Path, database: Database) -> None:
-        """Answer by `database`, whose directory in the store is `path`."""
+        """Serve entries from `database`; `path` is its directory in the store, for messages."""
         self.path, self._database = path, database
 
     def region_ids(self) -> list[int]:
@@ -49,7 +49,9 @@ class RocksRaftLog(RaftLog):
         while records := scan.take(1):
             key = records[0][0]
             if len(key) not in (_PREFIX_SIZE, _KEY_SIZE):
-                raise CorruptionError(f"{self.path}: the raft log has a key {key.hex().upper()}")
+                raise CorruptionError(
+                    f"{self.path}: the Raft log has a malformed key {key.hex().upper()}"
+                )
             region_id = int.from_bytes(key[len(_PREFIX) : len(_PREFIX) + _ID_SIZE], "big")
             found.append(region_id)
             if region_id == _MAX_ID:
@@ -86,17 +88,17 @@ class RocksRaftLog(RaftLog):
             break
         if low < high:
             raise CorruptionError(
-                f"{self.path}: entry {low} of region {region_id} is missing between others"
+                f"{self.path}: the Raft log has a gap: entry {low} of Region {region_id} is missing"
             )
 
 
 class PinnedRaftRocks:
-    """A context manager: a raft log's RocksDB as it was, to be read later."""
+    """A context manager that holds a snapshot of a Raft log's RocksDB for later reading."""
 
     def __init__(
         self, layout: StoreLayout, work_dir: Path | None = None, *, point_in_time: bool = False
     ) -> None:
-        """Pin it, as the kv store is (`PinnedView`, which says what is raised)."""
+        """Snapshot the database like a KV store; see `PinnedView` for the errors."""
         self._view = PinnedView(layout, work_dir, point_in_time=point_in_time)
         self._database: Database | None = None
 
@@ -107,14 +109,16 @@ class PinnedRaftRocks:
         self.close()
 
     def close(self) -> None:
-        """Let it go, and the log that was read of it; may be called twice."""
+        """Release the snapshot and the log that was read from it; may be called twice."""
         if self._database is not None:
             self._database.close()
             self._database = None
         self._view.close()
 
     def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
-        """Compacted entries are gone, whatever `keep_from` asks for."""
+        """Replay the WAL and open the log; compacted entries are unavailable
+        despite `keep_from`.
+        """
         if self._view.has_wal:
             with self._view.replaying() as folder:
                 flush_logs(folder, self._view.source)
@@ -132,5 +136,5 @@ def _entry_key(region_id: int, index: int) -> bytes:
 
 def _index(key: bytes, path: Path) -> int:
     if len(key) != _KEY_SIZE:
-        raise CorruptionError(f"{path}: the raft log has a key {key.hex().upper()}")
+        raise CorruptionError(f"{path}: the Raft log has a malformed key {key.hex().upper()}")
     return int.from_bytes(key[_PREFIX_SIZE:], "big")
