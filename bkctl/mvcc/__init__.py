@@ -1,1 +1,1 @@
-"""What the records of a TiKV store mean: keys, write records, locks, the snapshot rule."""
+"""Interprets TiKV's MVCC data: keys, write records, locks and snapshot visibility."""

@@ -1,15 +1,15 @@
-"""Checks the records of a backup's files: what only a snapshot of a range may hold, counted anew.
+"""Checks that a backup file's records form a valid snapshot of its key range, and recounts them.
 
-    write     z | memcomparable(raw key) | ~commit_ts    Put or Delete, one version a key
+    write     z | memcomparable(raw key) | ~commit_ts    Put or Delete, one version per key
     default   z | memcomparable(raw key) | ~start_ts     the value of a Put in `write`
     raw       z | raw key
 
-Every key lies in its file's range, every commit_ts in (start_ts, end_ts], a Delete only in an
-incremental backup. `write` says which keys `default` must have, in the same order: a running
-digest of both is enough to see whether they agree.
+Every key must be in its file's range and every commit_ts in (start_ts, end_ts], and only an
+incremental backup may have a Delete. The `write` file determines which keys the `default` file must
+have, in the same order, so a running digest of each shows whether they agree.
 
-Records come in batches and are looked at as columns. Only where a batch is refused is it halved
-until the records at fault stand alone.
+Records are checked in vectorized batches. A batch that fails is bisected to find the invalid
+records.
 """
 
 from __future__ import annotations
@@ -37,47 +37,47 @@ MAX_PROBLEMS = 1000
 
 
 class EntryProblem(Struct, frozen=True):
-    """What is wrong with record number `row` of the batch that was given."""
+    """A problem with the record at index `row` of a checked batch."""
 
     row: int
     what: str
 
 
 class References:
-    """The keys of `default` that a file refers to, or that it has, as a count and a digest."""
+    """A count and digest of the default CF keys that a file refers to or contains."""
 
     def __init__(self) -> None:
         self.count = 0
         self._digest = hashlib.blake2b(digest_size=32)
 
     def add(self, default_keys: Sequence[bytes]) -> None:
-        """Count further keys, in order."""
+        """Add the next keys, in order."""
         self.count += len(default_keys)
-        # Keys end where their encoding says, so they need nothing between them.
+        # Encoded keys are self-delimiting, so they need no separator.
         self._digest.update(b"".join(default_keys))
 
     def agree(self, other: References) -> bool:
-        """Whether both have counted the same keys in the same order."""
+        """Return whether both have seen the same keys in the same order."""
         return (self.count, self._digest.digest()) == (other.count, other._digest.digest())
 
 
 class EntryChecker(Protocol):
-    """Checks the records of one file; batches come in key order.
+    """A checker of one backup file's records, which receives batches in key order.
 
-    `accounting` counts the sound records as the format's rule says, `references` the keys of
-    `default` that they refer to or are.
+    `accounting` has the totals of the valid records, as the backup format defines them.
+    `references` has the default CF keys that these records refer to or contain.
     """
 
     accounting: Accounting
     references: References
 
     def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
-        """Check and count a batch; what is wrong is returned, and not counted."""
+        """Check a batch, count its valid records, and return the problems of the others."""
         ...
 
 
 class _Checker(ABC):
-    """Halves what is refused; subclasses look at a batch as a whole."""
+    """The base class that bisects a failed batch; subclasses check an entire batch at once."""
 
     def __init__(self, bounds: EntryBounds) -> None:
         self._bounds = bounds
@@ -88,7 +88,7 @@ class _Checker(ABC):
         self.references = References()
 
     def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
-        """After `MAX_PROBLEMS` of them nothing more is told."""
+        """Check a batch and return its problems, up to `MAX_PROBLEMS` per file."""
         problems: list[EntryProblem] = []
         self._check(keys, values, 0, problems)
         return problems
@@ -104,10 +104,10 @@ class _Checker(ABC):
             return
         counted = Accounting()
         try:
-            # Keys ascend in a sound file, so the outer two tell of all between.
+            # Keys in a valid file ascend, so checking the first and the last is enough.
             if keys[0] < self._lower or keys[-1] >= self._upper:
-                raise CorruptionError("lies outside its file's range")
-            default_keys = self._look(keys, values, counted)
+                raise CorruptionError("is outside its file's range")
+            default_keys = self._check_batch(keys, values, counted)
         except CorruptionError as e:
             if len(keys) > 1:
                 middle = len(keys) // 2
@@ -115,7 +115,7 @@ class _Checker(ABC):
                 self._check(keys[middle:], values[middle:], first_row + middle, problems)
                 return
             self._problems += 1
-            shown = _shown_key(keys[0], self._bounds.is_raw)
+            shown = _describe_key(keys[0], self._bounds.is_raw)
             problems.append(EntryProblem(first_row, f"the record of {shown} {e}"))
         else:
             self.accounting.merge(counted)
@@ -123,16 +123,18 @@ class _Checker(ABC):
         self._user_key = keys[-1][:-TS_SIZE]
 
     @abstractmethod
-    def _look(
+    def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
-        """Count all records and return the keys of `default` they name; CorruptionError for any."""
+        """Count a batch and return its default CF keys; raise CorruptionError if any record is
+        invalid.
+        """
 
 
 class WriteChecker(_Checker):
-    """Checks a file of the `write` family."""
+    """A checker for backup files of the write CF."""
 
-    def _look(
+    def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
         read = _read_keys(keys, self._user_key)
@@ -151,15 +153,16 @@ class WriteChecker(_Checker):
         if not (is_delete | (types == PUT)).all():
             raise CorruptionError(f"is of type {int(types[0]):#04x}, neither Put nor Delete")
         if bounds.start_ts == 0 and is_delete.any():
-            raise CorruptionError("is a Delete, which only an incremental backup has")
+            raise CorruptionError("is a Delete, which only an incremental backup may contain")
         records = WriteRecords.read(strings)
         collected = (records.fences != 0) & (records.fences <= np.uint64(bounds.end_ts))
         if collected.any():
             raise CorruptionError(
-                f"was collected already at {records.fences[0]}, so no snapshot shows it"
+                f"has a GC fence at {records.fences[0]}, so it is not visible at the backup "
+                "timestamp"
             )
         start_ts = records.start_ts(np.arange(len(keys)))
-        # Equal timestamps are those of data that was imported rather than committed.
+        # Imported data has start_ts equal to commit_ts.
         if (start_ts > commit_ts).any():
             raise CorruptionError(
                 f"has start_ts {int(start_ts[0])} after commit_ts {int(commit_ts[0])}"
@@ -175,32 +178,33 @@ class WriteChecker(_Checker):
 
 
 class DefaultChecker(_Checker):
-    """Checks a file of the `default` family of a transactional backup."""
+    """A checker for default CF files of a transactional backup."""
 
-    def _look(
+    def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
         read = _read_keys(keys, self._user_key)
         if (read.commit_ts > np.uint64(self._bounds.end_ts)).any():
             raise CorruptionError(
-                f"has start_ts {int(read.commit_ts[0])}, after {self._bounds.end_ts}"
+                f"has start_ts {int(read.commit_ts[0])}, after the backup timestamp "
+                f"{self._bounds.end_ts}"
             )
         account_long(counted, read.strings, ByteStrings.of(values))
         return keys
 
 
 class RawChecker(_Checker):
-    """Checks a file of a raw backup, laid out as `api_version` says.
+    """A checker for files of a RawKV backup in the format of `api_version`.
 
-    The file holds no second version of a key, nothing outside of its timestamps, and in full no
-    deletes; those are V2's alone.
+    With API V2, a file must have one version per key, within its time range, and a full backup must
+    have no deletes.
     """
 
     def __init__(self, bounds: EntryBounds, api_version: int = API_V1) -> None:
         super().__init__(bounds)
         self._api_version = api_version
 
-    def _look(
+    def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
         key_column, value_column = ByteStrings.of(keys), ByteStrings.of(values)
@@ -211,7 +215,7 @@ class RawChecker(_Checker):
 
     def _check_versions(self, read: VersionKeys, values: ByteStrings) -> None:
         bounds, ts = self._bounds, read.commit_ts
-        # Archives of br do not say as of when raw pairs are.
+        # br records no timestamp for RawKV backups.
         latest = np.uint64(bounds.end_ts or MAX_TS)
         if ((ts > latest) | (ts <= np.uint64(bounds.start_ts))).any():
             raise CorruptionError(
@@ -220,13 +224,15 @@ class RawChecker(_Checker):
         tails = Tails.read(read.strings, values)
         layout = RawLayout(self._api_version, bounds.start_ts, bounds.end_ts)
         if not bounds.start_ts and (tails.is_deleted | tails.expired(layout)).any():
-            raise CorruptionError("is deleted or expired, which only an incremental backup has")
+            raise CorruptionError(
+                "is deleted or expired, which is only allowed in an incremental backup"
+            )
 
 
 def long_value_keys(keys: Sequence[bytes], values: Sequence[bytes]) -> list[bytes]:
-    """The keys of `default` that write records refer to; records that cannot be read are left out.
+    """Return the default CF keys that write records refer to, skipping unparsable records.
 
-    For finding out what is missing; a `WriteChecker` tells what is wrong with the records.
+    This is used to find missing values; `WriteChecker` reports invalid records.
     """
     found = []
     for key, value in zip(keys, values, strict=True):
@@ -243,12 +249,14 @@ def long_value_keys(keys: Sequence[bytes], values: Sequence[bytes]) -> list[byte
 def _read_keys(keys: Sequence[bytes], previous: bytes) -> VersionKeys:
     read = VersionKeys.read(ByteStrings.of(keys), previous)
     if not read.is_new.all():
-        raise CorruptionError("is a second version of its key, and a snapshot has one")
+        raise CorruptionError(
+            "is a second version of its key, but a backup file may contain only one"
+        )
     return read
 
 
-def _shown_key(data_key: bytes, is_raw: bool) -> str:
-    """A record's raw user key for a message, or its bytes where they hold none."""
+def _describe_key(data_key: bytes, is_raw: bool) -> str:
+    """Format a record's raw user key for a message, or its stored key if it cannot be decoded."""
     if is_raw:
         return f"key {data_key[1:].hex().upper()}"
     try:

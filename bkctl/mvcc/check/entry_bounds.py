@@ -1,4 +1,4 @@
-"""The keys and timestamps that a backup file's records must keep to."""
+"""Defines the key range and time range that a backup file's records must be in."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
 
 class EntryBounds(Struct, frozen=True):
-    """What a file's records must keep to: raw user keys `[start_key, end_key)`, TSOs."""
+    """The range of raw user keys, and the range of TSOs, that a file's records must be in."""
 
     raw_start_key: bytes
     raw_end_key: bytes
@@ -18,11 +18,11 @@ class EntryBounds(Struct, frozen=True):
     is_raw: bool = False
 
     def lower(self) -> bytes:
-        """The first data key of the range."""
+        """Return the inclusive start of the range as a data key."""
         return DATA_PREFIX + self._encoded(self.raw_start_key)
 
     def upper(self) -> bytes:
-        """The data key behind the range."""
+        """Return the exclusive end of the range as a data key."""
         return DATA_PREFIX + self._encoded(self.raw_end_key) if self.raw_end_key else DATA_END
 
     def _encoded(self, raw_key: bytes) -> bytes:

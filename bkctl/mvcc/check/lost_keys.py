@@ -1,8 +1,8 @@
-"""Which raw user keys a store's lost records cost.
+"""Determines which raw user keys are affected when a range of stored records is lost.
 
-A damaged file tells of stored keys, cut short wherever its index needs no more of them:
+The index of a corrupt file bounds the loss by stored keys, which may be shortened to prefixes:
 
-    lost      z | memcomparable(raw key) | ~ts ... the same of another key, or a beginning of either
+    lost      z | memcomparable(raw key) | ~ts ... another such key, or a prefix of either
     unknown   all raw user keys that have, or may have had, a record in between
 """
 
@@ -11,15 +11,17 @@ from __future__ import annotations
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 
 Interval = tuple[bytes, bytes]
-"""Keys `[start, end)`."""
+"""A key range `[start, end)`."""
 
 _GROUP, _MARKER = 8, 0xFF
 
 
 def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Interval | None:
-    """The raw user keys that have records in `[lower, upper)` of stored keys, or some more.
+    """Return a raw key range that covers all keys with records in the stored range `[lower,
+    upper)`.
 
-    An empty end is infinity. None where no user data is among them.
+    It may include more keys. An empty end means unbounded. Return None if the stored range has no
+    user data.
     """
     if upper <= DATA_PREFIX or lower >= DATA_END:
         return None
@@ -27,26 +29,30 @@ def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Int
     end = upper[1:] if upper < DATA_END else b""
     if has_plain_keys:
         return start, end
-    return _least(start), _beyond(end) if end else b""
+    return _raw_lower_bound(start), _raw_upper_bound(end) if end else b""
 
 
-def _least(encoded: bytes) -> bytes:
-    """No raw key is below it that has a record at or behind the beginning of an encoded key."""
-    whole, rest = _groups(encoded)
-    # Zeros at the end may be padding: of a key that ends before them.
-    return whole + rest.rstrip(b"\0")
+def _raw_lower_bound(encoded: bytes) -> bytes:
+    """Return a lower bound for the raw keys with records at or after an encoded key prefix."""
+    full_groups, rest = _groups(encoded)
+    # Trailing zeros may be the padding of a shorter key.
+    return full_groups + rest.rstrip(b"\0")
 
 
-def _beyond(encoded: bytes) -> bytes:
-    """All raw keys are below it that have a record before the beginning of an encoded key."""
-    whole, rest = _groups(encoded)
-    return whole + rest + b"\0"
+def _raw_upper_bound(encoded: bytes) -> bytes:
+    """Return an exclusive upper bound for the raw keys with records before an
+    encoded key prefix.
+    """
+    full_groups, rest = _groups(encoded)
+    return full_groups + rest + b"\0"
 
 
 def _groups(encoded: bytes) -> tuple[bytes, bytes]:
-    """(the bytes of whole groups that others follow, those of the last one, eight at most)."""
-    whole = b""
+    """Split an encoded prefix into the bytes of its non-final groups and those
+    of its last group.
+    """
+    full_groups = b""
     while len(encoded) > _GROUP and encoded[_GROUP] == _MARKER:
-        whole += encoded[:_GROUP]
+        full_groups += encoded[:_GROUP]
         encoded = encoded[_GROUP + 1 :]
-    return whole, encoded[:_GROUP]
+    return full_groups, encoded[:_GROUP]

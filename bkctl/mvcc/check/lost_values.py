@@ -1,12 +1,12 @@
-"""Which user keys have lost their values, in `default` or in blob files.
+"""Finds the user keys whose values were lost from the default CF or from blob files.
 
-Values are only missed by what leads there. So where that is whole, the keys are found by it, and
-all others are kept:
+A lost value matters only if a record refers to it. If these records are intact, they identify the
+affected keys, and all other keys can be kept:
 
-    write    the records that a snapshot shows
+    write    the records that are visible in the snapshot
     lock     puts whose transactions may turn out to be committed
 
-Of raw pairs, it is those themselves whose values lie in blob files.
+For RawKV data, the affected keys are those whose own values are in unreadable blob files.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 
 _BATCH = 1024
-# So often a scan goes on behind, or before, a key whose records make no sense.
-_ROUNDS = 128
+# How often a scan may restart before or after a key with corrupt records.
+_MAX_RESTARTS = 128
 
-_Judged = Iterator[tuple[bytes, bool]]
-"""Raw user keys, each with whether it is lost."""
+_KeyStatuses = Iterator[tuple[bytes, bool]]
+"""Pairs of a raw user key and whether its value is lost."""
 
 
 class LostValues(Struct, frozen=True):
-    """Asks which user keys a snapshot at `end_ts` shows whose values cannot be read.
+    """A request to find the user keys that are visible at `end_ts` but have unreadable values.
 
-    It is looked for in `spans` of data keys, which hold all records of a user key or none; `gone`
-    are those of `default` that are lost in any case, disjoint and in order. `db_dir` is a view,
-    `source` its store's name for messages. Of a store that `is_raw` all pairs count, whose keys may
-    be plain.
+    `spans` are the data key ranges to search; each holds all records of a user key or none. `gone`
+    are sorted, disjoint ranges of the default CF that are known to be lost. `db_dir` is a store
+    snapshot, and `source` the store's path for messages. With `is_raw`, all key-value pairs are
+    checked; their keys are unencoded if `has_plain_keys` is set.
     """
 
     db_dir: Path
@@ -58,9 +58,10 @@ class LostValues(Struct, frozen=True):
 
 
 def find_lost_values(request: LostValues) -> Iterator[list[Interval]]:
-    """Yield raw user keys in batches; neighbours of which none is readable as one interval.
+    """Yield batches of raw key intervals with lost values; adjacent lost keys form one interval.
 
-    Keys whose own records make no sense are among them. Raises CorruptionError where too many do.
+    Keys whose own records are corrupt are included. Raise CorruptionError if there are too many of
+    those.
     """
     database = open_database(request.db_dir, request.source)
     try:
@@ -78,18 +79,18 @@ def find_lost_values(request: LostValues) -> Iterator[list[Interval]]:
 def _find(database: Database, request: LostValues) -> Iterator[Interval]:
     for lower, upper in request.spans:
         if request.is_raw:
-            yield from _pairs(database, lower, upper, has_plain_keys=request.has_plain_keys)
+            yield from _lost_raw_keys(database, lower, upper, has_plain_keys=request.has_plain_keys)
             continue
-        yield from _runs(_shown(database, lower, upper, request))
-        for raw_key, is_lost in _locked(database, lower, upper, request):
+        yield from _lost_intervals(_visible_keys(database, lower, upper, request))
+        for raw_key, is_lost in _locked_keys(database, lower, upper, request):
             if is_lost:
                 yield raw_key, raw_key + b"\0"
 
 
-def _runs(judged: _Judged) -> Iterator[Interval]:
+def _lost_intervals(statuses: _KeyStatuses) -> Iterator[Interval]:
     first: bytes | None = None
     last = b""
-    for raw_key, is_lost in judged:
+    for raw_key, is_lost in statuses:
         if is_lost:
             last = raw_key
             first = last if first is None else first
@@ -100,18 +101,20 @@ def _runs(judged: _Judged) -> Iterator[Interval]:
         yield first, last + b"\0"
 
 
-def _shown(database: Database, lower: bytes, upper: bytes, request: LostValues) -> _Judged:
-    """The keys that the snapshot shows, and those of which nobody can say whether it does."""
+def _visible_keys(
+    database: Database, lower: bytes, upper: bytes, request: LostValues
+) -> _KeyStatuses:
+    """Yield the status of each visible key; a key whose visibility is unknown counts as lost."""
     left, rounds = [(lower, upper)], 0
     while left:
         lower, upper = left.pop()
         try:
-            for raw_key, is_lost in _readable(database, lower, upper, request):
+            for raw_key, is_lost in _scan_visible_keys(database, lower, upper, request):
                 lower = _data_key(raw_key + b"\0")
                 yield raw_key, is_lost
         except CorruptionError as e:
             rounds += 1
-            if e.raw_key is None or rounds > _ROUNDS:
+            if e.raw_key is None or rounds > _MAX_RESTARTS:
                 raise
             damaged = _data_key(e.raw_key)
             if lower < damaged:
@@ -121,7 +124,9 @@ def _shown(database: Database, lower: bytes, upper: bytes, request: LostValues) 
             left.append((_data_key(e.raw_key + b"\0"), upper))
 
 
-def _readable(database: Database, lower: bytes, upper: bytes, request: LostValues) -> _Judged:
+def _scan_visible_keys(
+    database: Database, lower: bytes, upper: bytes, request: LostValues
+) -> _KeyStatuses:
     scanner = EntryScanner(database, lower, upper, 0, request.end_ts)
     values = _Values(database, upper, request.gone)
     while (batch := scanner.scan_entries()) is not None:
@@ -132,7 +137,9 @@ def _readable(database: Database, lower: bytes, upper: bytes, request: LostValue
                 row += is_long
 
 
-def _locked(database: Database, lower: bytes, upper: bytes, request: LostValues) -> _Judged:
+def _locked_keys(
+    database: Database, lower: bytes, upper: bytes, request: LostValues
+) -> _KeyStatuses:
     values = _Values(database, upper, request.gone)
     locks = database.scan("lock", lower, upper)
     while records := locks.take(_BATCH):
@@ -141,7 +148,7 @@ def _locked(database: Database, lower: bytes, upper: bytes, request: LostValues)
             try:
                 raw_key, lock = decode_data_key(data_key), parse_lock(stored)
             except CorruptionError:
-                continue  # whoever reads the range will say so
+                continue  # the scan of this range reports the error
             is_long = lock.lock_type == PUT and lock.short_value is None
             if is_long and lock.blocks(raw_key, request.end_ts):
                 asked[data_key + encode_ts(lock.start_ts)] = raw_key
@@ -149,12 +156,12 @@ def _locked(database: Database, lower: bytes, upper: bytes, request: LostValues)
         yield from ((raw_key, row in lost) for row, raw_key in enumerate(asked.values()))
 
 
-def _pairs(
+def _lost_raw_keys(
     database: Database, lower: bytes, upper: bytes, *, has_plain_keys: bool
 ) -> Iterator[Interval]:
     scan = database.scan_columns(BLOB_FAMILY, lower, upper)
     while (read := scan.take_stored()) is not None:
-        for row in _unresolved(scan, *read):
+        for row in _unreadable_blob_rows(scan, *read):
             key = read[0][row]
             raw_key = key[1:] if has_plain_keys else decode_data_key(key[:-TS_SIZE])
             yield raw_key, raw_key + b"\0"
@@ -165,19 +172,19 @@ def _data_key(raw_key: bytes) -> bytes:
 
 
 class _Values:
-    """Tells which keys of `default` have no value that can be read; they are asked for in order."""
+    """A finder of default CF keys without a readable value; keys must be queried in order."""
 
     def __init__(self, database: Database, upper: bytes, gone: Sequence[Interval]) -> None:
         self._database, self._upper, self._gone = database, upper, gone
         self._scan: ColumnScan | None = None
-        # What was read last: up to which key, where each is, and all of it.
+        # The last chunk that was read: its last key, the row of each key, and its content.
         self._last = b""
         self._places: dict[bytes, int] = {}
         self._keys, self._stored = ByteStrings.of(()), StoredValues(ByteStrings.of(()))
 
     def lost(self, keys: Sequence[bytes]) -> set[int]:
-        """The numbers of those that are lost."""
-        left = [row for row, key in enumerate(keys) if not _lies_in(key, self._gone)]
+        """Return the indexes of the keys whose values are lost."""
+        left = [row for row, key in enumerate(keys) if not _is_in_intervals(key, self._gone)]
         lost = set(range(len(keys))).difference(left)
         at = 0
         while at < len(left):
@@ -191,12 +198,12 @@ class _Values:
             if rows and self._scan is not None:
                 index = np.array([self._places[keys[row]] for row in rows], np.int64)
                 found = self._keys.thinned(index), self._stored.thinned(index)
-                lost |= {rows[number] for number in _unresolved(self._scan, *found)}
+                lost |= {rows[number] for number in _unreadable_blob_rows(self._scan, *found)}
             at = stop
         return lost
 
     def _load(self, key: bytes) -> bool:
-        """Read on until `key` is reached; False where that cannot be."""
+        """Read ahead until `key` is reached; return False if corruption prevents that."""
         try:
             if self._scan is None:
                 self._scan = self._database.scan_columns(BLOB_FAMILY, key, self._upper)
@@ -205,7 +212,7 @@ class _Values:
                     self._scan.seek(key)
                 read = self._scan.take_stored()
                 if read is None:
-                    # None of those that will be asked for is there.
+                    # None of the remaining keys exists.
                     self._last, self._places = self._upper, {}
                     return True
                 self._keys, self._stored = read
@@ -219,8 +226,10 @@ class _Values:
         return True
 
 
-def _unresolved(scan: ColumnScan, keys: ByteStrings, stored: StoredValues) -> Iterator[int]:
-    """The numbers of the values that lie in a blob file, and cannot be read there."""
+def _unreadable_blob_rows(
+    scan: ColumnScan, keys: ByteStrings, stored: StoredValues
+) -> Iterator[int]:
+    """Yield the indexes of the values that are stored in a blob file and cannot be read."""
     if stored.is_blob is None:
         return
     rows = np.flatnonzero(stored.is_blob)
@@ -238,7 +247,7 @@ def _unresolved(scan: ColumnScan, keys: ByteStrings, stored: StoredValues) -> It
             step = max(1, (stop - at) // 2)
 
 
-def _lies_in(key: bytes, intervals: Sequence[Interval]) -> bool:
+def _is_in_intervals(key: bytes, intervals: Sequence[Interval]) -> bool:
     number = bisect_right(intervals, key, key=_start) - 1
     return number >= 0 and key < intervals[number][1]
 

@@ -1,12 +1,12 @@
-"""What a backup file holds, counted: records, bytes, and the XOR of their checksums.
+"""Computes a backup file's totals: its records, their bytes, and the XOR of their checksums.
 
     total_kvs   records
     total_bytes len(raw user key) + len(value), summed
     crc64xor    CRC-64/XZ of raw user key + value, XORed
 
-A record counts in `default` when its value lives there, otherwise in `write`; a delete counts with
-an empty value. Keys come as they are stored, and need no decoding: a group of a memcomparable one
-is eight raw bytes and a marker, and zeros fill the last.
+A record is counted in the default CF if its value is stored there, and otherwise in the write CF; a
+delete is counted with an empty value. Keys are processed as stored, without decoding: each
+memcomparable group is eight raw bytes and a marker, and the last group is padded with zeros.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from bkctl.errors import CorruptionError
 
 _WORD, _GROUP = 8, 9
 _FULL = 0xFF
-# By the last marker of a key: which bytes of its group are padding.
+# Maps a key's last marker to a mask of the padding bytes in its group.
 _PADDING = np.zeros(_FULL + 1, np.uint64)
 _PADDING[_FULL - _WORD : _FULL] = [(1 << 64) - (1 << 8 * used) for used in range(_WORD)]
-# Keys are filled up to the longest; beyond so many bytes, those of very different lengths are not.
-_MOST_FILLED = 8 << 20
+# Keys are padded to the longest one; above this total, a batch is split by key length.
+_MAX_PADDED_BYTES = 8 << 20
 
 
 def raw_key_lengths(encoded_keys: ByteStrings) -> I64:
-    """The lengths of user keys, given memcomparable ones (which are not checked)."""
+    """Return the decoded lengths of memcomparable keys, without validating them."""
     markers: I64 = encoded_keys.last(1).astype(np.int64).ravel()
     width = encoded_keys.width
     groups = encoded_keys.lengths // _GROUP if width is None else width // _GROUP
@@ -47,34 +47,34 @@ class Accounting:
         self.total_kvs = self.total_bytes = self.crc64xor = 0
 
     def merge(self, other: Accounting) -> None:
-        """Count all that `other` counted."""
+        """Add the totals of `other` to these."""
         self.total_kvs += other.total_kvs
         self.total_bytes += other.total_bytes
         self.crc64xor ^= other.crc64xor
 
     def add_one(self, encoded_key: bytes, value: bytes) -> None:
-        """Count one record of a memcomparable key."""
+        """Count one record that has a memcomparable key."""
         raw_key = decode(encoded_key)
         self.total_kvs += 1
         self.total_bytes += len(raw_key) + len(value)
         self.crc64xor ^= crc64(raw_key + value)
 
     def add_raw(self, data_keys: ByteStrings, values: ByteStrings) -> None:
-        """Count records of raw mode: the user key is the data key without its `z`."""
-        for keys, own in _alike(data_keys.trimmed(1, 0), values):
+        """Count RawKV records, whose user key is the data key without its `z` prefix."""
+        for keys, own in _group_by_key_length(data_keys.trimmed(1, 0), values):
             rows = keys.padded()
             filled = np.zeros((len(keys), (rows.shape[1] // _WORD + 1) * _WORD), np.uint8)
             filled[:, : rows.shape[1]] = rows
             self._add(filled.view("<u8"), keys.lengths, own)
 
     def add_entries(self, encoded_keys: ByteStrings, values: ByteStrings) -> None:
-        """Count records of memcomparable keys; CorruptionError for a key that is none."""
-        for keys, own in _alike(encoded_keys, values):
+        """Count records with memcomparable keys; raise CorruptionError for a malformed key."""
+        for keys, own in _group_by_key_length(encoded_keys, values):
             rows = keys.padded()
             if (is_bad := _not_memcomparable(keys, rows)).any():
                 raise CorruptionError(
                     f"a key is not memcomparable near {keys[int(is_bad.argmax())].hex().upper()}: "
-                    "a damaged marker or padding"
+                    "a group marker or the padding is corrupt"
                 )
             words = rows.reshape(len(keys), -1, _GROUP)[:, :, :_WORD].view("<u8")[:, :, 0]
             self._add(words, raw_key_lengths(keys), own)
@@ -85,10 +85,12 @@ class Accounting:
         self.crc64xor ^= xored_crcs(keys, key_lengths, values)
 
 
-def _alike(keys: ByteStrings, values: ByteStrings) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-    """The records, in groups of one at least; see `_MOST_FILLED`."""
+def _group_by_key_length(
+    keys: ByteStrings, values: ByteStrings
+) -> Iterator[tuple[ByteStrings, ByteStrings]]:
+    """Yield the records in non-empty groups that are cheap to pad; see `_MAX_PADDED_BYTES`."""
     while keys.width is None and (longest := int(keys.lengths.max(initial=0))):
-        if longest * len(keys) <= _MOST_FILLED:
+        if longest * len(keys) <= _MAX_PADDED_BYTES:
             break
         is_long = keys.lengths > longest // 2
         yield keys.take(is_long), values.take(is_long)
@@ -98,12 +100,12 @@ def _alike(keys: ByteStrings, values: ByteStrings) -> Iterator[tuple[ByteStrings
 
 
 def _not_memcomparable(keys: ByteStrings, rows: U8) -> Mask:
-    """Which keys, also given as rows, are none, if any."""
+    """Return a mask of the keys that are not memcomparable; `rows` are the same keys, padded."""
     lengths = keys.lengths[: 1 if keys.width is not None else None]
     is_odd: Mask = (lengths // _GROUP * _GROUP != lengths) | (lengths == 0)
     if is_odd.any():
         return is_odd
-    # Zeros follow the last marker, which is not full: all before it are, if there are so many.
+    # The last marker is not 0xFF and only zeros follow it, so counting checks all earlier markers.
     markers = transposed(rows[:, _WORD::_GROUP])
     last = markers[-1] if keys.width else keys.last(1).ravel()
     is_bad: Mask = (last < _FULL - _WORD) | (last == _FULL)

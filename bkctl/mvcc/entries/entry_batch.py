@@ -1,6 +1,7 @@
-"""What a scan gives: batches of entries as they go into backup files.
+"""Defines the batches of entries that a scan produces for backup files.
 
-An entry is a write record and, for a long value, the record of `default` that it refers to.
+An entry is a write record and, if its value is not inlined, the default CF record that it refers
+to.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ BATCH_LIMIT = 1024
 
 
 class EntrySegment(Struct):
-    """Entries picked out of one read: keys and records as stored, and what they stand for.
+    """The entries selected from one read, with their keys and write records as stored.
 
-    `short_values` are the values of all entries but those in `is_long`, whose values are in
-    `default` under `default_keys`; deletes have an empty value.
+    `short_values` are the inlined values; a delete has an empty one. Entries marked in `is_long`
+    have their values in the default CF, under `default_keys`.
     """
 
     keys: ByteStrings
@@ -33,7 +34,7 @@ class EntrySegment(Struct):
         return len(self.keys)
 
     def slice(self, start: int, stop: int) -> EntrySegment:
-        """Entries `[start, stop)`."""
+        """Return the entries at positions `[start, stop)`."""
         long_start = int(np.count_nonzero(self.is_long[:start]))
         long_stop = long_start + int(np.count_nonzero(self.is_long[start:stop]))
         return EntrySegment(
@@ -45,7 +46,7 @@ class EntrySegment(Struct):
         )
 
     def compact(self) -> EntrySegment:
-        """The same entries, which keep nothing else of their read in memory."""
+        """Return a copy of the entries that does not keep the read's buffers in memory."""
         return EntrySegment(
             self.keys.compact(),
             self.values.compact(),
@@ -55,12 +56,12 @@ class EntrySegment(Struct):
         )
 
     def plain_sizes(self) -> I64:
-        """What each entry adds to `total_bytes`, but for values in `default`."""
+        """Return each entry's contribution to `total_bytes`, excluding default CF values."""
         sizes: I64 = raw_key_lengths(self._encoded_keys()) + self.short_values.lengths
         return sizes
 
     def account(self, accounting: Accounting) -> None:
-        """Count all entries but those with a value in `default`."""
+        """Add the entries to `accounting`, except those whose value is in the default CF."""
         keys, values = self._encoded_keys(), self.short_values
         if len(self.default_keys):
             keys, values = keys.take(~self.is_long), values.take(~self.is_long)
@@ -71,7 +72,9 @@ class EntrySegment(Struct):
 
 
 class EntryBatch(Struct):
-    """Entries in key order; values of `default` follow in chunks."""
+    """A batch of entries in key order; their default CF values are fetched
+    separately, in chunks.
+    """
 
     segments: list[EntrySegment] = field(default_factory=list)
     size: int = 0
@@ -82,16 +85,16 @@ class EntryBatch(Struct):
         return self.segments[0].keys[0]
 
     def add(self, segment: EntrySegment) -> None:
-        """Append entries that follow those it holds."""
+        """Append entries that sort after those already in the batch."""
         self.segments.append(segment)
         self.size += len(segment)
 
     def add_keys_to(self, key_sum: KeySum) -> None:
-        """Count the keys of all entries."""
+        """Add the keys of all entries to a key digest."""
         for segment in self.segments:
             key_sum.add(segment.keys)
 
 
 def account_long(accounting: Accounting, default_keys: ByteStrings, values: ByteStrings) -> None:
-    """Count entries whose values are in `default`."""
+    """Add entries whose values are in the default CF to `accounting`."""
     accounting.add_entries(default_keys.trimmed(1, TS_SIZE), values)

@@ -1,7 +1,7 @@
-"""One number for a set of keys, versions of a store's: equal sets have equal ones, and no others.
+"""Computes an order-independent digest of a set of versioned keys, to compare such sets.
 
-Each key comes to two numbers of 64 bits, and those of a set are added up, modulo 2^64. So the sum
-of two sets that have no key in common is the sum of theirs: ranges may be put together.
+Each key is hashed to two 64-bit numbers, which are summed over the set modulo 2^64. The digest of
+the union of two disjoint sets is thus the sum of their digests, so ranges can be combined.
 """
 
 from __future__ import annotations
@@ -19,37 +19,39 @@ _PURPOSE = b"bkctl key sum"
 
 
 class KeySum:
-    """Counts keys in; with a secret, nobody without it can tell what some keys would give."""
+    """A running digest of a set of keys; with a secret, it cannot be computed
+    without that secret.
+    """
 
     def __init__(self, secret: bytes = b"") -> None:
-        """`secret` has 64 bytes at most."""
+        """Start with the empty set; `secret` is at most 64 bytes long."""
         seeds = hashlib.blake2b(digest_size=40, key=secret, person=_PURPOSE).digest()
         self._seeds = np.frombuffer(seeds, "<u8") | np.uint64(1)
         self._sums = [0, 0]
 
     def add(self, keys: ByteStrings) -> None:
-        """Count keys, in any order, each of which must come once only."""
+        """Add keys in any order; each key must be added only once."""
         self.add_numbers(self.numbers(keys))
 
     def numbers(self, keys: ByteStrings) -> U64:
-        """A number for each key: equal keys have equal ones, and hardly any others do."""
+        """Return a 64-bit hash of each key."""
         if not len(keys):
             return np.empty(0, np.uint64)
         start, step = self._seeds[:2]
-        # One number stands for all keys as long as they are alike.
+        # One state is shared by all keys while their prefixes are equal.
         state: U64 = keys.lengths[: 1 if keys.width else None].astype(np.uint64) * start
         shortest = keys.width or int(keys.lengths.min())
         for number, column in enumerate(_columns(keys)):
             mixed = state ^ column
             mixed *= step
             mixed ^= mixed >> np.uint64(32)
-            # Zeros behind a shorter key are none of its own: it counts the same in any batch.
+            # Skip a shorter key's padding, so that its hash is the same in any batch.
             at = 8 * number
             state = mixed if at < shortest else np.where(keys.lengths > at, mixed, state)
         return np.broadcast_to(state, len(keys))
 
     def add_numbers(self, numbers: U64) -> None:
-        """Count keys by their numbers; see `add`."""
+        """Add keys by the hashes that `numbers` returned; see `add`."""
         first, second, last = self._seeds[2:]
         for number, seed in enumerate((first, second)):
             mixed = numbers * seed
@@ -58,14 +60,14 @@ class KeySum:
             self._sums[number] = (self._sums[number] + int(np.add.reduce(mixed))) & _MASK
 
     def digest(self) -> bytes:
-        """The sum of all keys so far."""
+        """Return the digest of all keys added so far."""
         return b"".join(each.to_bytes(8, "big") for each in self._sums)
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:
-    """The keys, eight bytes of each at a time, with zeros behind the shorter ones.
+    """Yield the keys as columns of eight-byte words, with shorter keys padded by zeros.
 
-    What all are known to begin with is given once.
+    A word of a known common prefix is yielded as a single value.
     """
     rows = keys.padded()
     width, alike = rows.shape[1], 0

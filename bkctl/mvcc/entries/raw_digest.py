@@ -1,9 +1,9 @@
-"""What a stretch of raw pairs holds, as one hash: equal hashes, equal pairs.
+"""Computes a hash of the RawKV data in a key range, to detect changes.
 
     BLAKE2b-256 of  (hash of all keys, hash of all values, hash of their lengths)
 
-Keys and values are those of the store, what stands behind user values included. The three hashes
-run over all pairs in their order, so it does not matter in which batches these come.
+Keys and values are hashed as stored, including the expiry and flags after user values. The three
+hashes run over all key-value pairs in order, so the result does not depend on the batching.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ _PURPOSE = b"bkctl raw pairs"
 
 
 class ContentHash:
-    """Counts records in; with a `key`, nobody without it can tell what some pairs would give."""
+    """A running hash of key-value pairs; with a `key`, it cannot be computed without that key."""
 
     def __init__(self, key: bytes = b"") -> None:
-        """`key` has 64 bytes at most."""
+        """Start an empty hash; `key` is at most 64 bytes long."""
         self._parts = [
             hashlib.blake2b(digest_size=SIZE, key=key, person=_PURPOSE) for _ in range(3)
         ]
         self._key = key
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Count records that follow those before."""
+        """Add the next key-value pairs, in order."""
         if not len(keys):
             return
         lengths = np.column_stack((keys.lengths, values.lengths)).astype("<u8")
@@ -39,8 +39,8 @@ class ContentHash:
             part.update(data.data)
 
     def digest(self) -> bytes:
-        """The hash of all records so far."""
-        whole = hashlib.blake2b(digest_size=SIZE, key=self._key, person=_PURPOSE)
+        """Return the hash of all key-value pairs added so far."""
+        combined = hashlib.blake2b(digest_size=SIZE, key=self._key, person=_PURPOSE)
         for part in self._parts:
-            whole.update(part.digest())
-        return whole.digest()
+            combined.update(part.digest())
+        return combined.digest()

@@ -1,11 +1,11 @@
-"""What TiKV notes in each of its SST files: how much lies where, and which versions there are.
+"""Computes the table properties that TiKV writes to SST files: a size index and MVCC statistics.
 
-It estimates regions by these notes, splits them where they grow too large, and finds by them what
-garbage collection can clear. They are properties of the file; numbers have 8 bytes, BE:
+TiKV uses them to estimate Region sizes, to choose split keys, and to find data for GC. Numbers are
+8 bytes, big-endian:
 
     tikv.range_index   (key length, key, size so far, records so far)...: the first record, one
                        every 4 MiB or 40,960 records, and the last
-    tikv.min_ts, ...   of `write` alone: a number each
+    tikv.min_ts, ...   write CF only: one number each
 
 Source: TiKV's components/engine_rocks/src/properties.rs, mvcc_properties.rs.
 """
@@ -23,7 +23,7 @@ _RECORDS_STEP = 40 << 10
 
 
 class SizeNotes:
-    """Sizes, and numbers of records, up to some keys of a file."""
+    """A collector for `tikv.range_index`: the cumulative size and record count at sampled keys."""
 
     def __init__(self) -> None:
         self._size = self._records = 0
@@ -32,7 +32,7 @@ class SizeNotes:
         self._index = bytearray()
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Take in the file's next records, one at least."""
+        """Add the file's next records; the batch must not be empty."""
         sizes = self._size + np.cumsum(keys.lengths + values.lengths)
         row = 0 if not self._last_key else self._next_row(sizes)
         while row < len(keys):
@@ -42,13 +42,13 @@ class SizeNotes:
         self._last_key = keys[len(keys) - 1]
 
     def properties(self) -> dict[str, bytes]:
-        """The notes, once all records were taken in."""
+        """Return the table properties; call this after all records were added."""
         if self._records > self._noted_records:
             self._note(self._last_key, self._size, self._records)
         return {"tikv.range_index": bytes(self._index)}
 
     def _next_row(self, sizes: I64) -> int:
-        """Where, among the rows at hand, enough has come since the last note."""
+        """Return the row of the current batch at which the next sample is due."""
         by_size = int(np.searchsorted(sizes, self._noted_size + _SIZE_STEP))
         return min(by_size, self._noted_records + _RECORDS_STEP - self._records - 1)
 
@@ -58,17 +58,17 @@ class SizeNotes:
 
 
 class VersionNotes:
-    """The versions in a file of `write`."""
+    """A collector of the MVCC statistics of a write CF file."""
 
     def __init__(self) -> None:
         self._last_key: bytes | None = None
-        self._of_last_key = 0
+        self._last_key_versions = 0
         self._counts = dict.fromkeys(("rows", "puts", "deletes", "versions"), 0)
-        self._most_of_a_key = 0
+        self._max_row_versions = 0
         self._spans = dict.fromkeys(("", "stale_version_", "delete_"), (MAX_TS, 0))
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Take in the file's next records, one at least."""
+        """Add the file's next records; the batch must not be empty."""
         timestamps = ~keys.last(TS_SIZE).view(">u8").astype(np.uint64).ravel()
         kinds = values.data[values.starts]
         is_delete = kinds == DELETE
@@ -83,10 +83,10 @@ class VersionNotes:
         self._last_key = keys[len(keys) - 1][:-TS_SIZE]
 
     def properties(self) -> dict[str, bytes]:
-        """The notes, once all records were taken in."""
+        """Return the table properties; call this after all records were added."""
         noted = {
             **{f"tikv.num_{name}": count for name, count in self._counts.items()},
-            "tikv.max_row_versions": self._most_of_a_key,
+            "tikv.max_row_versions": self._max_row_versions,
             "tikv.min_ts": self._spans[""][0],
             "tikv.max_ts": self._spans[""][1],
         }
@@ -95,13 +95,13 @@ class VersionNotes:
         return {name: _number(value) for name, value in noted.items()}
 
     def _count_rows(self, is_new: Mask) -> None:
-        """Count keys, and the most versions that one has."""
+        """Update the number of user keys and the maximum number of versions per key."""
         firsts = np.flatnonzero(is_new)
         self._counts["rows"] += len(firsts)
         before = int(firsts[0]) if len(firsts) else len(is_new)
-        versions = [self._of_last_key + before, *np.diff(firsts, append=len(is_new)).tolist()]
-        self._most_of_a_key = max(self._most_of_a_key, *versions)
-        self._of_last_key = versions[-1]
+        versions = [self._last_key_versions + before, *np.diff(firsts, append=len(is_new)).tolist()]
+        self._max_row_versions = max(self._max_row_versions, *versions)
+        self._last_key_versions = versions[-1]
 
     def _widen(self, name: str, timestamps: U64) -> None:
         if len(timestamps):

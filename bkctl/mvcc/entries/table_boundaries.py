@@ -1,9 +1,9 @@
-"""Finds where entries of one part of a table end: a file for br holds no more than one part's.
+"""Splits entries by table part (a table's rows, or one index), as br needs one part per file.
 
     data key      z | t a a a a a a a FF | a _ r ...                         rows of table a
                   z | t a a a a a a a FF | a _ i b b b b b FF | b b b ...    its index b
 
-Keys are in order, so all between two of one part are of it, too.
+Keys are sorted, so all keys between two keys of the same part belong to that part.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from bkctl.mvcc.entries.entry_batch import EntryBatch
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.tidb.tablecodec import TablePart, part_of
 
-_TABLES, _BEHIND_TABLES = b"zt", b"zu"
+_TABLES, _TABLES_END = b"zt", b"zu"
 _RECORD_HEAD, _INDEX_HEAD = 13, 22
-# The least lengths of data keys with a timestamp: of three groups, and of two.
+# The minimum lengths of data keys with a timestamp: three groups, and two groups.
 _INDEX_LENGTH, _RECORD_LENGTH = 1 + 3 * 9 + TS_SIZE, 1 + 2 * 9 + TS_SIZE
 _FIRST_MARKER, _SECOND_MARKER, _THIRD_MARKER = 9, 18, 27
 _FULL = 0xFF
@@ -30,9 +30,11 @@ _T, _UNDERSCORE, _R, _I = b"t_ri"
 
 
 def by_part(batch: EntryBatch) -> Iterator[tuple[TablePart | None, EntryBatch]]:
-    """The entries of a batch, in order, those of each part of a table apart; None is the others."""
+    """Split a batch by table part and yield (part, entries) in order; part is
+    None for other keys.
+    """
     for segment in batch.segments:
-        bounds = [0, *_cuts(segment.keys), len(segment)]
+        bounds = [0, *_part_boundaries(segment.keys), len(segment)]
         for start, stop in pairwise(bounds):
             piece = EntryBatch()
             piece.add(segment if stop - start == len(segment) else segment.slice(start, stop))
@@ -40,27 +42,27 @@ def by_part(batch: EntryBatch) -> Iterator[tuple[TablePart | None, EntryBatch]]:
 
 
 def part_at(data_key: bytes) -> TablePart | None:
-    """The part of a table that a data key with a timestamp is of."""
-    if not _TABLES <= data_key < _BEHIND_TABLES:
+    """Return the table part of a data key with a timestamp, or None if it belongs to none."""
+    if not _TABLES <= data_key < _TABLES_END:
         return None
     return part_of(decode_data_key(data_key[:-TS_SIZE]))
 
 
-def _cuts(keys: ByteStrings) -> list[int]:
-    """The places at which another part begins than that of the key before."""
+def _part_boundaries(keys: ByteStrings) -> list[int]:
+    """Return the indexes of the keys whose table part differs from that of the previous key."""
     first, last = keys[0], keys[len(keys) - 1]
-    if last < _TABLES or first >= _BEHIND_TABLES:
+    if last < _TABLES or first >= _TABLES_END:
         return []
     part = part_at(first)
     if part is not None and part == part_at(last):
         return []
-    heads = _heads(keys)
+    heads = _part_prefixes(keys)
     cuts: list[int] = (np.flatnonzero((heads[1:] != heads[:-1]).any(axis=1)) + 1).tolist()
     return cuts
 
 
-def _heads(keys: ByteStrings) -> U8:
-    """What the part of each key is told by, as rows: zeros for keys of none."""
+def _part_prefixes(keys: ByteStrings) -> U8:
+    """Return, for each key, the prefix that identifies its table part, or zeros if it has none."""
     heads = np.zeros((len(keys), _INDEX_HEAD), np.uint8)
     long = np.flatnonzero(keys.lengths >= _RECORD_LENGTH)
     rows = gather(keys.data, keys.starts[long], _INDEX_HEAD)

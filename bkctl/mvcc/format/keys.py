@@ -1,4 +1,4 @@
-"""Keys as a TiKV store keeps them.
+"""Encodes and decodes the data keys of a TiKV store.
 
     data key, `write`:    z | memcomparable(raw key) | ~commit_ts (8, BE)
     data key, `default`:  z | memcomparable(raw key) | ~start_ts  (8, BE)
@@ -25,36 +25,38 @@ _Error = TypeVar("_Error", bound=BkctlError)
 
 
 def encode_ts(ts: int) -> bytes:
-    """A timestamp as keys carry it: inverted, 8 bytes, big-endian."""
+    """Encode a timestamp as a key suffix: inverted, 8 bytes, big-endian."""
     return (ts ^ MAX_TS).to_bytes(TS_SIZE, "big")
 
 
 def decode_ts(suffix: bytes) -> int:
-    """The timestamp of a key's last 8 bytes."""
+    """Decode the timestamp in a key's 8-byte suffix."""
     return int.from_bytes(suffix, "big") ^ MAX_TS
 
 
 def versioned_key(raw_key: bytes, ts: int) -> bytes:
-    """The data key of one version of a raw user key."""
+    """Return the data key for one version of a raw user key."""
     return DATA_PREFIX + encode(raw_key) + encode_ts(ts)
 
 
 def split_versioned(data_key: bytes) -> tuple[bytes, int]:
-    """(raw user key, timestamp) of a data key; raises CorruptionError for anything else."""
+    """Split a data key into (raw user key, timestamp); raise CorruptionError if it is malformed."""
     if len(data_key) < 1 + 9 + TS_SIZE or not data_key.startswith(DATA_PREFIX):
-        raise CorruptionError(f"key {data_key.hex().upper()} is no versioned data key")
+        raise CorruptionError(f"key {data_key.hex().upper()} is not a versioned data key")
     return decode_data_key(data_key[:-TS_SIZE]), decode_ts(data_key[-TS_SIZE:])
 
 
 def decode_data_key(data_key: bytes) -> bytes:
-    """The raw user key of a data key without timestamp; raises CorruptionError."""
+    """Return the raw user key in a data key without a timestamp, or raise CorruptionError."""
     if not data_key.startswith(DATA_PREFIX):
-        raise CorruptionError(f"key {data_key.hex().upper()} is no data key (no z before it)")
+        raise CorruptionError(
+            f"key {data_key.hex().upper()} is not a data key (it has no z prefix)"
+        )
     return decode(data_key[1:])
 
 
 def about(error: _Error, data_key: bytes) -> _Error:
-    """The error, which tells by `raw_key` whose record it is about, if a versioned key is right."""
+    """Set `error.raw_key` from a versioned data key, if that can be decoded, and return `error`."""
     with contextlib.suppress(CorruptionError):
         error.raw_key = split_versioned(data_key)[0]
     return error

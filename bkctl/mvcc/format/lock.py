@@ -1,4 +1,4 @@
-"""Lock records, and which of them block a backup.
+"""Parses transaction lock records, and determines which of them block a backup.
 
     type (1): P put, D delete, L lock, S pessimistic; H shared (nothing else is read of it)
     zigzag length, primary key | start_ts varint | [ttl varint | optional fields, in any order]:
@@ -20,18 +20,19 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 
 WHAT_TO_DO = (
-    "; if the cluster lives, --pd has it end the transaction; else take an --end-ts below start_ts"
+    "; if the cluster is running, pass --pd to have it resolve the lock; otherwise specify an "
+    "--end-ts below start_ts"
 )
-"""The end of what is said of a lock that blocks."""
+"""The remedy at the end of the message about a blocking transaction lock."""
 
 PUT, DELETE, LOCK, PESSIMISTIC, SHARED = b"PDLSH"
 _TYPES = frozenset(b"PDLSH")
 
 
 class Lock(Struct, frozen=True):
-    """A parsed lock; `primary` is a raw user key, `ttl` in milliseconds.
+    """A parsed transaction lock; `primary` is a raw user key, and `ttl` is in milliseconds.
 
-    `secondaries` are all other keys of the transaction, in the primary's lock of an async commit.
+    In the primary lock of an async commit, `secondaries` lists all other keys of the transaction.
     """
 
     lock_type: int
@@ -44,7 +45,7 @@ class Lock(Struct, frozen=True):
     secondaries: tuple[bytes, ...] = ()
 
     def blocks(self, raw_key: bytes, end_ts: int) -> bool:
-        """Whether a snapshot at `end_ts` cannot know what this lock's key holds."""
+        """Return whether this lock leaves the key's value at `end_ts` undetermined."""
         if self.start_ts > end_ts or self.lock_type in (LOCK, PESSIMISTIC, SHARED):
             return False
         if self.min_commit_ts > end_ts:
@@ -54,10 +55,11 @@ class Lock(Struct, frozen=True):
 
 
 class DecidedLock(Struct, frozen=True, omit_defaults=True):
-    """A lock whose transaction's end is known: raw user keys, TSOs.
+    """A lock whose transaction status is known; keys are raw user keys, and timestamps are TSOs.
 
-    `commit_ts` is None where the transaction was rolled back. One that is presumed has no record:
-    its cluster is dead, and nobody can end it otherwise (`bkctl.mvcc.scan.lock_inference`).
+    `commit_ts` is None if the transaction was rolled back. `is_presumed` means that no record
+    exists, and the status was inferred because the cluster is offline
+    (`bkctl.mvcc.scan.lock_inference`).
     """
 
     key: Hex
@@ -68,15 +70,15 @@ class DecidedLock(Struct, frozen=True, omit_defaults=True):
 
 
 def parse_lock(value: bytes) -> Lock:
-    """Parse a lock; raises CorruptionError for an unknown type or a field cut short."""
+    """Parse a lock record; raise CorruptionError for an unknown type or a truncated field."""
     if not value or value[0] not in _TYPES:
-        raise CorruptionError(f"lock of unknown type {value[:1]!r}")
+        raise CorruptionError(f"found a transaction lock of unknown type {value[:1]!r}")
     if value[0] == SHARED:
         return Lock(SHARED, b"", 0, 0)
     length, pos = decode_zigzag(value, 1)
     primary, pos = _bytes(value, pos, length), pos + length
     start_ts, pos = decode_uvarint(value, pos)
-    # The oldest of TiKV's locks end here.
+    # Locks in TiKV's oldest format end here.
     ttl, pos = decode_uvarint(value, pos) if pos < len(value) else (0, pos)
     fields = _Fields()
     while pos < len(value):
@@ -97,7 +99,7 @@ def parse_lock(value: bytes) -> Lock:
 
 
 class _Fields:
-    """The optional fields that matter; the others are stepped over."""
+    """The optional lock fields that bkctl uses; the others are skipped."""
 
     def __init__(self) -> None:
         self.short_value: bytes | None = None
@@ -106,7 +108,7 @@ class _Fields:
         self.secondaries: list[bytes] = []
 
     def read(self, value: bytes, flag: int, pos: int) -> int | None:
-        """Read one field; where the next begins, or None for a newer TiKV's field."""
+        """Parse one field and return the next position, or None for a field of a newer TiKV."""
         if flag == 0x76:  # v
             length = value[pos] if pos < len(value) else 0
             self.short_value = _bytes(value, pos + 1, length)
@@ -138,5 +140,5 @@ class _Fields:
 
 def _bytes(value: bytes, pos: int, length: int) -> bytes:
     if length < 0 or pos + length > len(value):
-        raise CorruptionError("lock is cut short")
+        raise CorruptionError("a transaction lock record is truncated")
     return value[pos : pos + length]

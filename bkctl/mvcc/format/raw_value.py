@@ -1,4 +1,4 @@
-"""The value of one raw pair, as `raw` shows its layout, taken apart."""
+"""Parses a stored RawKV value; `bkctl.mvcc.scan.raw_scan` shows the layouts."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ _HAS_EXPIRY, _IS_DELETED = 1, 2
 
 
 class RawValue(Struct, frozen=True):
-    """A user value; `expiry` is in unix seconds, 0 for never."""
+    """A RawKV user value; `expiry` is in Unix seconds, or 0 if it never expires."""
 
     value: bytes
     expiry: int = 0
     is_deleted: bool = False
 
     def has_expired(self, by: int | None) -> bool:
-        """Whether its time to live was over by a unix second; None is for versions without."""
+        """Return whether the value has expired by the Unix time `by` (None for
+        an API without TTL).
+        """
         return by is not None and 0 < self.expiry <= by
 
 
 def parse_raw_value(stored: bytes, api_version: int) -> RawValue:
-    """Take a stored value apart; CorruptionError for one that cannot be of the API version."""
+    """Parse a stored RawKV value; raise CorruptionError if it is invalid for the API version."""
     if api_version == API_V1:
         return RawValue(stored)
     end = len(stored)
@@ -33,6 +35,9 @@ def parse_raw_value(stored: bytes, api_version: int) -> RawValue:
         flags, end = stored[-1] if stored else 0, end - 1
     start = end - _EXPIRY_SIZE if flags & _HAS_EXPIRY else end
     if start < 0 or flags > _HAS_EXPIRY | _IS_DELETED:
-        raise CorruptionError(f"a value does not end as those of API {API_NAMES[api_version]} do")
+        raise CorruptionError(
+            "a RawKV value does not end with the expiry or flags that API "
+            f"{API_NAMES[api_version]} requires"
+        )
     expiry = int.from_bytes(stored[start:end], "big")
     return RawValue(stored[:start], expiry, bool(flags & _IS_DELETED))

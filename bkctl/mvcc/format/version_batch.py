@@ -1,7 +1,7 @@
-"""A batch of versions from the `write` family, as columns: the hot loop's view of the records.
+"""Parses batches of write CF records into NumPy arrays, for the scan's hot loop.
 
-Nothing here runs once per record in Python: every step looks at one byte, or one number, of all
-records. Whatever a record holds is read this way, in the order of its fields.
+No Python code runs per record: each step processes one byte, or one number, of all records. All
+fields of a record are parsed this way, in order.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ _COLUMNS = np.arange(_MAX_VARINT)
 _SHIFTS = (7 * _COLUMNS).astype(np.uint64)
 _CONTINUED = np.uint64(0x8080808080808080)
 _HALVES = np.array([(1, 0x00FF00FF00FF00FF), (2, 0x0000FFFF0000FFFF), (4, 0xFFFFFFFF)], np.uint64)
-# A timestamp of our days takes nine bytes.
+# A present-day timestamp takes nine bytes.
 _USUAL_VARINT = 9
-# What is read may run past a record's end by so much, before that end is looked at.
+# A read may overrun a record by this many bytes before its end is checked.
 _SLACK = 16
 
 
 class VersionKeys(Struct):
-    """The keys of a batch: commit timestamps, and where a new user key begins.
+    """The keys of a batch, with their commit timestamps and the first version of each user key.
 
-    `is_new[i]` is false when key `i` is another version of the key before it.
+    `is_new[i]` is false if key `i` is another version of the previous key.
     """
 
     strings: ByteStrings
@@ -38,21 +38,21 @@ class VersionKeys(Struct):
 
     @classmethod
     def read(cls, keys: ByteStrings, previous: bytes) -> VersionKeys:
-        """Read keys in order; `previous` is the user key part that came before the first."""
+        """Parse sorted keys; `previous` is the key before the first, without its timestamp."""
         if int(keys.lengths.min()) < _MIN_KEY:
             shortest = keys[int(keys.lengths.argmin())]
-            raise CorruptionError(f"key {shortest.hex().upper()} is no versioned key")
+            raise CorruptionError(f"key {shortest.hex().upper()} is not a versioned key")
         is_new = keys.trimmed(0, TS_SIZE).differs_from_previous(previous)
         return cls(keys, timestamps_of(keys), is_new)
 
 
 def timestamps_of(keys: ByteStrings) -> U64:
-    """The timestamps of versioned keys."""
+    """Return the timestamps of versioned keys."""
     return ~keys.words(-TS_SIZE, ">")
 
 
 def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
-    """The same keys with other timestamps, in a buffer of their own."""
+    """Return a copy of versioned keys with their timestamps replaced."""
     rows = keys.padded().copy()
     count, width = rows.shape
     starts = np.arange(count) * width
@@ -65,7 +65,7 @@ def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
 
 
 def check_types(values: ByteStrings) -> U8:
-    """The type bytes of write records; DamagedRecordError names one whose type is unknown."""
+    """Return the type byte of each write record; raise DamagedRecordError for an unknown type."""
     if not values.lengths.all():
         raise DamagedRecordError.of(values, int(values.lengths.argmin()))
     types = values.data.take(values.starts)
@@ -79,7 +79,7 @@ def check_types(values: ByteStrings) -> U8:
 
 
 class DamagedRecordError(CorruptionError):
-    """A write record that makes no sense: number `row` of those that were given."""
+    """A corrupt write record; `row` is its index in the batch."""
 
     def __init__(self, row: int, what: str) -> None:
         super().__init__(what)
@@ -87,18 +87,18 @@ class DamagedRecordError(CorruptionError):
 
     @classmethod
     def of(cls, values: ByteStrings, row: int) -> DamagedRecordError:
-        """Say what is wrong with a record by reading it by itself."""
+        """Create the error for one record, parsing it individually to find the cause."""
         try:
             parse_write(values[row])
         except CorruptionError as e:
             return cls(row, str(e))
-        return cls(row, "write record cannot be read")
+        return cls(row, "a write record cannot be parsed")
 
 
 class WriteRecords(Struct):
-    """The fields of write records: where start_ts and the short value lie in `data`, the fence.
+    """Parsed write records: the offsets of start_ts and the short value in `data`, and GC fences.
 
-    `short_lengths` is -1 for a record that carries no short value, `fences` 0 where there is none.
+    `short_lengths` is -1 for a record without a short value, and `fences` is 0 without a GC fence.
     """
 
     data: U8
@@ -110,9 +110,9 @@ class WriteRecords(Struct):
 
     @classmethod
     def read(cls, values: ByteStrings, types: U8 | None = None) -> WriteRecords:
-        """Read records; DamagedRecordError names the first that cannot be read.
+        """Parse write records; raise DamagedRecordError for the first corrupt one.
 
-        `types` are what `check_types` gave for them, if it was asked before.
+        `types` is the result of `check_types`, if the caller already has it.
         """
         if types is None:
             types = check_types(values)
@@ -122,56 +122,58 @@ class WriteRecords(Struct):
             data = np.concatenate((data, np.zeros(_SLACK, np.uint8)))
         varints = starts + 1
         head = gather(data, varints, _SLACK)
-        if _are_usual(head):
+        if _have_nine_byte_varints(head):
             rest, is_bad = varints + _USUAL_VARINT, values.lengths <= _USUAL_VARINT
             flags, sizes = head[:, _USUAL_VARINT], head[:, _USUAL_VARINT + 1]
         else:
-            rest, is_bad = _behind_varints(data, varints, ends)
+            rest, is_bad = _skip_varints(data, varints, ends)
             flags, sizes = data.take(rest), data.take(rest + 1)
-        # Most records have a short value here, or nothing, and end with that.
+        # Most records end here, with or without a short value.
         short_starts = rest + 2
         is_short = (flags == ord("v")) & (short_starts <= ends)
         field_sizes = (sizes.astype(np.int16) + 2) * is_short
-        behind, lengths = rest + field_sizes, (field_sizes - is_short - 1).astype(np.int64)
+        field_ends, lengths = rest + field_sizes, (field_sizes - is_short - 1).astype(np.int64)
         records = cls(data, types, varints, short_starts, lengths, np.zeros(len(starts), np.uint64))
-        if (behind != ends).any():
-            is_bad |= behind > ends
-            index = np.flatnonzero((behind < ends) & ~is_bad)
-            is_bad[index] = records._read_fields(index, behind[index], ends[index])
+        if (field_ends != ends).any():
+            is_bad |= field_ends > ends
+            index = np.flatnonzero((field_ends < ends) & ~is_bad)
+            is_bad[index] = records._read_fields(index, field_ends[index], ends[index])
         if is_bad.any():
             raise DamagedRecordError.of(values, int(is_bad.argmax()))
         return records
 
     def _read_fields(self, rows: I64, pos: I64, ends: I64) -> Mask:
-        """Read the optional fields of some records, one field of each in a step.
+        """Parse the optional fields of some records, one field of each per step.
 
-        Returns which of them are cut short.
+        Return a mask of the truncated records.
         """
         is_bad = np.zeros(len(rows), np.bool_)
         active = np.flatnonzero(pos < ends)
         while len(active):
             flags, at, stop = self.data[pos[active]], pos[active] + 1, ends[active]
-            cut = np.zeros(len(active), np.bool_)
-            # Of a field nobody knows, and what follows it, nothing is read.
-            behind = stop.copy()
+            is_truncated = np.zeros(len(active), np.bool_)
+            # An unknown field ends the parsing of its record.
+            field_ends = stop.copy()
             for flag in distinct(flags)[0].tolist():
                 same = np.flatnonzero(flags == flag)
                 read = self._read_field(flag, rows[active[same]], at[same], stop[same])
                 if read is not None:
-                    behind[same], cut[same] = read
-            is_bad[active] = cut
-            pos[active] = behind
-            active = active[~cut & (behind < stop)]
+                    field_ends[same], is_truncated[same] = read
+            is_bad[active] = is_truncated
+            pos[active] = field_ends
+            active = active[~is_truncated & (field_ends < stop)]
         return is_bad
 
     def _read_field(self, flag: int, rows: I64, at: I64, ends: I64) -> tuple[I64, Mask] | None:
-        """(positions behind the field, which are cut short); None for an unknown field."""
+        """Parse one field; return (end positions, truncation mask), or None for
+        an unknown field.
+        """
         if flag == 0x76:  # v
             lengths = self.data[at].astype(np.int64)
-            cut = at >= ends
-            behind = at + 1 + lengths
+            is_truncated = at >= ends
+            field_ends = at + 1 + lengths
             self.short_starts[rows], self.short_lengths[rows] = at + 1, lengths
-            return behind, cut | (behind > ends)
+            return field_ends, is_truncated | (field_ends > ends)
         if flag == 0x52:  # R
             return at, np.zeros(len(at), np.bool_)
         if flag == 0x46:  # F
@@ -179,16 +181,16 @@ class WriteRecords(Struct):
             return at + 8, at + 8 > ends
         if flag in (0x6C, 0x53):  # l, S
             size = 8 if flag == 0x6C else 0
-            # Cut ones are not read any further, wherever that would be.
-            behind, cut = _behind_varints(self.data, np.minimum(at + size, ends), ends)
-            return behind, cut | (at + size > ends)
+            # Clamp the position, so that truncated records are not read out of bounds.
+            field_ends, is_truncated = _skip_varints(self.data, np.minimum(at + size, ends), ends)
+            return field_ends, is_truncated | (at + size > ends)
         return None
 
     def start_ts(self, index: I64) -> U64:
-        """The start timestamps of some records."""
+        """Return the start_ts of the records at `index`."""
         raw = gather(self.data, self.varints[index], _MAX_VARINT)
-        if _are_usual(raw):
-            # Groups of 7 bits are moved together: to 14, to 28, to 56.
+        if _have_nine_byte_varints(raw):
+            # Pack the 7-bit groups pairwise into 14, 28 and then 56 bits.
             bits: U64 = raw[:, :8].view("<u8")[:, 0] & ~_CONTINUED
             for gap, lower in _HALVES:
                 bits = bits & lower | (bits & ~lower) >> gap
@@ -202,19 +204,19 @@ class WriteRecords(Struct):
         return result
 
 
-def _are_usual(rows: U8) -> bool:
-    """Whether all rows begin with a varint of nine bytes."""
+def _have_nine_byte_varints(rows: U8) -> bool:
+    """Return whether all rows start with a nine-byte varint."""
     eight = np.bitwise_and.reduce(rows[:, :8].view("<u8")[:, 0])
     return bool(eight & _CONTINUED == _CONTINUED and rows[:, 8].max(initial=0) < 0x80)
 
 
-def _behind_varints(data: U8, starts: I64, ends: I64) -> tuple[I64, Mask]:
-    """The positions behind varints of 64 bits, and which are cut short or too long."""
+def _skip_varints(data: U8, starts: I64, ends: I64) -> tuple[I64, Mask]:
+    """Return the positions after 64-bit varints, and a mask of the truncated or overlong ones."""
     raw = gather(data, starts, _MAX_VARINT)
     continued = raw >= 0x80
     last = np.argmin(continued, axis=1)
     is_bad = continued.all(axis=1)
     # The tenth byte has room for one bit.
     is_bad |= (last == _MAX_VARINT - 1) & (raw[:, -1] > 1)
-    behind = starts + 1 + last
-    return behind, is_bad | (behind > ends)
+    field_ends = starts + 1 + last
+    return field_ends, is_bad | (field_ends > ends)

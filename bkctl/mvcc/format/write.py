@@ -1,4 +1,4 @@
-"""Write records: what a version of a key is.
+"""Parses write CF records, each of which describes one version of a key.
 
     type (1): P put, D delete, L lock, R rollback | start_ts varint | optional fields, in order:
     v len(1) bytes   short value            R          overlapped rollback
@@ -20,9 +20,9 @@ WRITE_TYPES = frozenset(b"PDLR")
 
 
 class WriteRecord(Struct, frozen=True):
-    """A parsed record; `write_type` is one of PUT, DELETE, LOCK, ROLLBACK.
+    """A parsed write record; `write_type` is one of PUT, DELETE, LOCK and ROLLBACK.
 
-    `short_value_at` is where the short value begins in the record, -1 where there is none.
+    `short_value_at` is the offset of the short value in the record, or -1 if there is none.
     """
 
     write_type: int
@@ -33,16 +33,16 @@ class WriteRecord(Struct, frozen=True):
     gc_fence: int | None = None
 
     def collected_at(self, end_ts: int) -> bool:
-        """Whether a GC fence says that this version is gone for a reader at `end_ts`."""
+        """Return whether a GC fence hides this version from a reader at `end_ts`."""
         return bool(self.gc_fence) and (self.gc_fence or 0) <= end_ts
 
 
 def parse_write(value: bytes) -> WriteRecord:
-    """Parse a record; raises CorruptionError for an unknown type or a field cut short."""
+    """Parse a write record; raise CorruptionError for an unknown type or a truncated field."""
     if not value:
-        raise CorruptionError("an empty write record")
+        raise CorruptionError("found an empty write record")
     if value[0] not in WRITE_TYPES:
-        raise CorruptionError(f"write record of unknown type {value[:1]!r}")
+        raise CorruptionError(f"found a write record of unknown type {value[:1]!r}")
     start_ts, pos = decode_uvarint(value, 1)
     short_value: bytes | None = None
     short_at, overlapped, gc_fence = -1, False, None
@@ -68,5 +68,5 @@ def parse_write(value: bytes) -> WriteRecord:
 
 def _bytes(value: bytes, pos: int, length: int) -> bytes:
     if pos + length > len(value):
-        raise CorruptionError("write record is cut short")
+        raise CorruptionError("a write record is truncated")
     return value[pos : pos + length]

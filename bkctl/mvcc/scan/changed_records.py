@@ -1,14 +1,13 @@
-"""What a store shows and a chain of backups does not: records, found by comparing both.
+"""Finds the records of an incremental backup by comparing a store with the backup chain.
 
     store    a@5  b@7  c@9       e@3     visible puts, and deletes since the chain's end
-    chain    a@5  b@2       d@4          what is restored from it
-    given         b@7  c@9  D@5  e@3     puts that differ, and a delete for each key that is gone
+    chain    a@5  b@2       d@4          the state that the chain restores
+    result        b@7  c@9  D@5  e@3     puts that differ, and a delete for each removed key
 
-A timestamp says nothing of when a record came in, or of whether there was one for what is gone:
-garbage collection takes deletes away with what they delete, and imports bring old rows. So keys
-with their timestamps are compared, which tell each version from any other. The delete of a key
-that is gone stands right behind the version that the chain has: what was committed later lies
-behind it.
+Timestamps alone do not show when a record arrived or whether a key was deleted: GC removes deletes
+along with the deleted versions, and imports add rows with old timestamps. Keys are therefore
+compared including their timestamps, which identify each version. The delete for a removed key gets
+the timestamp of the chain's version plus one, so that any later commit supersedes it.
 """
 
 from __future__ import annotations
@@ -30,23 +29,23 @@ from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.raw_scan import is_deletion
 
 ENOUGH = 4096
-"""So many records are gathered before they are given on."""
-# The table in which keys are looked up by their numbers has four to eight places for each.
+"""The number of records that are collected before they are returned."""
+# The hash table for matching keys has four to eight slots per key.
 _SPARE_BITS = 2
 
 Shown = Iterator[tuple[ByteStrings, ByteStrings]]
-"""Keys and records that a snapshot of a store shows, in order, some at a time."""
+"""Batches of the keys and records that are visible in a store's snapshot, in key order."""
 
 
 class RecordSource(Protocol):
-    """A scan of a chain's records, all versions; see `ColumnScan.take`."""
+    """A scan of all versions in a backup chain; see `ColumnScan.take`."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and records; None at the end."""
+        """Return the next batch of keys and records, or None at the end."""
 
 
 class Form(Struct, frozen=True):
-    """How records tell puts from deletes, and what deletes a version of a time."""
+    """A record format: how to recognize puts, and how to build a delete for a timestamp."""
 
     is_put: Callable[[ByteStrings], Mask]
     deletion: Callable[[int], bytes]
@@ -57,20 +56,23 @@ WRITES = Form(
     lambda ts: bytes([DELETE]) + encode_uvarint(ts),
 )
 RAW_PAIRS = Form(lambda values: ~is_deletion(values), lambda ts: b"\x02")
-"""Those of API V2."""
+"""The record format of RawKV API V2."""
 
 
 class ChangedRecords:
-    """A scan of the records that differ; take from it until it gives None."""
+    """A scan of the records that differ between a store and a backup chain."""
 
     def __init__(self, shown: Shown, chain: RecordSource, form: Form, shown_keys: KeySum) -> None:
-        """The keys of all puts that are shown are counted into `shown_keys` on the way."""
-        self._ours = _Ours(shown, form, shown_keys)
-        self._theirs = _Theirs(chain, form, shown_keys)
+        """Prepare the comparison; the keys of all visible puts are added to `shown_keys`."""
+        self._ours = _StoreSide(shown, form, shown_keys)
+        self._theirs = _ChainSide(chain, form, shown_keys)
         self._form = form
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and records; raises NoBaseError, and what the store's scan raises."""
+        """Return the next changed keys and records, or None at the end.
+
+        Raise NoBaseError if the chain cannot serve as a base, and the errors of the store's scan.
+        """
         found: list[tuple[bytes, bytes]] = []
         while len(found) < ENOUGH:
             reached = [side.reached for side in (self._ours, self._theirs) if side.fill()]
@@ -86,11 +88,11 @@ class ChangedRecords:
     def _compare(
         self, ours: _Keys, values: ByteStrings, theirs: _Keys, deleted: dict[bytes, bytes]
     ) -> list[tuple[bytes, bytes]]:
-        """The records of a stretch of keys, in order.
+        """Return the changed records of one key range, in order.
 
-        Of some keys, the chain has `deleted` versions, by user key.
+        `deleted` maps user keys to the chain's delete versions.
         """
-        rows, others = _apart(ours, theirs)
+        rows, others = _unmatched_rows(ours, theirs)
         shown = dict(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
         known = set(theirs.strings.take(others).tolist())
         new = shown.keys() - known
@@ -104,13 +106,15 @@ class ChangedRecords:
             else:
                 found.append((user_key + encode_ts(ts + 1), self._form.deletion(ts)))
         for user_key, key in replaced.items():
-            if changed[user_key] > key:  # as later ones stand first
-                raise NoBaseError(f"key {user_key.hex().upper()} is older than the base has it")
+            if changed[user_key] > key:  # newer versions sort first
+                raise NoBaseError(
+                    f"key {user_key.hex().upper()} is older in the store than in the base backup"
+                )
         return sorted(found)
 
 
 class _Keys(Struct):
-    """Keys in order, each with a number that hardly any other has."""
+    """Sorted keys with a 64-bit hash of each."""
 
     strings: ByteStrings
     numbers: U64
@@ -120,7 +124,7 @@ class _Keys(Struct):
         return cls(ByteStrings.of(()), np.empty(0, np.uint64))
 
     def split(self, key: bytes) -> tuple[_Keys, _Keys]:
-        """Those up to a key, and those behind it."""
+        """Split into the keys up to and including `key`, and those after it."""
         stop, end = bisect_right(self.strings, key), len(self.strings)
         return (
             _Keys(self.strings.slice(0, stop), self.numbers[:stop]),
@@ -128,15 +132,15 @@ class _Keys(Struct):
         )
 
 
-def _apart(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
-    """The rows of all keys that only one side has, and of few more.
+def _unmatched_rows(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
+    """Return, for each side, the rows of the keys that the other side is missing, and a few more.
 
-    Numbers only suggest which keys both have: those are compared, and should any differ, all rows
-    are given.
+    Hashes only suggest matches. The matched keys are compared, and all rows are returned if any
+    differ.
     """
     count, other_count = len(ours.numbers), len(theirs.numbers)
     if count and other_count:
-        places = _places(ours.numbers, theirs.numbers)
+        places = _match_hashes(ours.numbers, theirs.numbers)
         rows = np.flatnonzero(places >= 0)
         others = places.take(rows)
         if ours.strings.take(rows).equals(theirs.strings.take(others)):
@@ -146,11 +150,11 @@ def _apart(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
     return np.arange(count), np.arange(other_count)
 
 
-def _places(numbers: U64, others: U64) -> I64:
-    """Where each number is among others: -1 if it is not, and for very few that are.
+def _match_hashes(numbers: U64, others: U64) -> I64:
+    """Return each hash's index in `others`, or -1 if it is absent or, rarely, was not found.
 
-    Others lie in a table, at places that their first bits tell, and hide each other at times. Both
-    are in one order, so what is hidden is likely to be next to where its neighbour is.
+    `others` are put in a table indexed by their top bits, where collisions overwrite entries. Both
+    arrays are in key order, so an overwritten entry is probably next to its neighbour's match.
     """
     bits = len(others).bit_length() + _SPARE_BITS
     shift, table = np.uint64(64 - bits), np.zeros(1 << bits, np.int32)
@@ -165,8 +169,8 @@ def _places(numbers: U64, others: U64) -> I64:
     return places
 
 
-class _Ours:
-    """What the store shows, as far as it was read; all up to the user key `reached`."""
+class _StoreSide:
+    """A buffer of the store's visible records, read up to the user key `reached`."""
 
     def __init__(self, shown: Shown, form: Form, shown_keys: KeySum) -> None:
         self._shown, self._form, self._sum = shown, form, shown_keys
@@ -175,7 +179,7 @@ class _Ours:
         self.reached = b""
 
     def fill(self) -> bool:
-        """Whether there is more; reads on if need be."""
+        """Refill the buffer if it is empty, and return whether it has records."""
         if not len(self._values) and (read := next(self._shown, None)) is not None:
             keys, self._values = read
             self._keys = _Keys(keys, self._sum.numbers(keys))
@@ -184,15 +188,17 @@ class _Ours:
         return len(self._values) > 0
 
     def take(self, bound: bytes) -> tuple[_Keys, ByteStrings]:
-        """What was read up to a key."""
+        """Remove and return the buffered keys and records up to `bound`."""
         taken, self._keys = self._keys.split(bound)
         stop, values = len(taken.strings), self._values
         self._values = values.slice(stop, len(values))
         return taken, values.slice(0, stop)
 
 
-class _Theirs:
-    """What the chain shows, and what it has deleted, as far as that was read; as `_Ours`."""
+class _ChainSide:
+    """A buffer of the backup chain's visible and deleted keys, read up to the
+    user key `reached`.
+    """
 
     def __init__(self, records: RecordSource, form: Form, shown_keys: KeySum) -> None:
         self._records, self._form, self._sum = records, form, shown_keys
@@ -201,18 +207,18 @@ class _Theirs:
         self.reached = b""
 
     def fill(self) -> bool:
-        """Whether there is more; reads on if need be."""
+        """Refill the buffer if it is empty, and return whether it has keys."""
         if len(self._keys.strings) or self._deleted:
             return True
         try:
             read = self._records.take()
         except (CorruptionError, StorageError) as e:
-            raise NoBaseError(f"the base cannot be read: {e}") from None
+            raise NoBaseError(f"the base backup cannot be read: {e}") from None
         if read is None:
             return False
         keys, values = read
         is_new = VersionKeys.read(keys, self.reached).is_new
-        # Of each key the newest version counts, and is shown if it is a put.
+        # Only a key's newest version matters, and it is visible if it is a put.
         is_put = self._form.is_put(values)
         is_shown = is_new & is_put
         shown = keys if is_shown.all() else keys.thinned(np.flatnonzero(is_shown)).packed()
@@ -222,7 +228,7 @@ class _Theirs:
         return self.fill()
 
     def take(self, bound: bytes) -> tuple[_Keys, dict[bytes, bytes]]:
-        """What was read up to a key: of what is deleted, the versions by user key."""
+        """Remove and return the visible keys up to `bound`, and the delete versions by user key."""
         shown, self._keys = self._keys.split(bound)
         end = bisect_right(self._deleted, bound)
         deleted, self._deleted = self._deleted[:end], self._deleted[end:]

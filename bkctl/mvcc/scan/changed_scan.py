@@ -1,4 +1,4 @@
-"""Scans of what a store shows and a chain of backups does not, as the scans of a store are."""
+"""Provides scanners that return only the differences between a store and a backup chain."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ _ANY_TIME = 1
 
 
 class OtherPastError(BkctlError):
-    """As of a chain's end a store shows something else than the chain: that has to be read."""
+    """The store's state at the backup chain's end differs from the chain, which must be read."""
 
 
 class ChangedScanner(EntryScanner):
-    """Scans what a store shows at `end_ts`, and a chain that ended at `since` does not."""
+    """A scanner of the entries visible at `end_ts` that a backup chain ending at `since` is
+    missing.
+    """
 
     def __init__(
         self,
@@ -43,9 +45,9 @@ class ChangedScanner(EntryScanner):
         chain: RecordSource | bytes,
         secret: bytes,
     ) -> None:
-        """`chain` is its records, or only the sum of its keys: see `NewerRecords`.
+        """Prepare the scan; `chain` is the chain's records, or its key digest (see `NewerRecords`).
 
-        All keys that the store shows are counted into `shown_keys` on the way. Sums have `secret`.
+        All visible keys are added to `shown_keys` during the scan. `secret` keys the digests.
         """
         super().__init__(database, lower, upper, _ANY_TIME, end_ts)
         self._shown = EntryScanner(database, lower, upper, 0, end_ts, deletes_after=since)
@@ -64,23 +66,33 @@ class ChangedScanner(EntryScanner):
 
 
 class NewerRecords:
-    """A scan of what is shown and was committed after `since`, which proves that to be all.
+    """A scan of the visible records committed after `since`, which proves that nothing else
+    changed.
 
-    Until garbage is taken out of its files, a store still shows what it did at `since`. If the keys
-    of then come to the sum that the chain has, nothing came or went but by commits since, and the
-    chain need not be read. That is known only at the end.
+    Until GC removes old versions, a store can still show its state at `since`. If the digest of
+    those keys equals the backup chain's, all changes are commits after `since`, and the chain need
+    not be read. This is known only at the end of the scan.
     """
 
     def __init__(
-        self, store: EntryScanner, since: int, known: bytes, then: KeySum, now: KeySum
+        self,
+        store: EntryScanner,
+        since: int,
+        chain_digest: bytes,
+        past_sum: KeySum,
+        present_sum: KeySum,
     ) -> None:
-        """The keys of puts that are shown at both times are counted into `then` and `now`."""
-        self._reads, self._since, self._known = store.reads(), np.uint64(since), known
+        """Prepare the scan; puts visible at `since` go into `past_sum`, current
+        ones `present_sum`.
+        """
+        self._reads, self._since, self._chain_digest = store.reads(), np.uint64(since), chain_digest
         self._past, self._present = DecidedKeys(), store.picker
-        self._then, self._now = then, now
+        self._past_sum, self._present_sum = past_sum, present_sum
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and records; OtherPastError in place of an end that proves nothing."""
+        """Return the next keys and records, or None; raise OtherPastError if
+        the final proof fails.
+        """
         keys: list[bytes] = []
         values: list[bytes] = []
         while len(keys) < ENOUGH and (read := next(self._reads, None)) is not None:
@@ -89,27 +101,32 @@ class NewerRecords:
             values += read[1].take(newer).tolist()
         if keys:
             return ByteStrings.of(keys), ByteStrings.of(values)
-        # No delete tells of a key that a fence hides; so in the past, fences need no look.
-        if self._present.has_fenced or self._then.digest() != self._known:
-            raise OtherPastError("the store no longer shows what the base has")
+        # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
+        # past state needs no fence check.
+        if self._present.has_fenced or self._past_sum.digest() != self._chain_digest:
+            raise OtherPastError(
+                "the store's data at the base backup's timestamp no longer matches the base backup"
+            )
         return None
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
-        """Count a read into both sums; which of its versions are shown, and newer."""
-        picked, numbers = self._present.look_at(keys, values), self._now.numbers(keys)
+        """Add a batch to both digests, and return the rows that are visible and
+        newer than `since`.
+        """
+        picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
         is_shown = np.zeros(len(keys), np.bool_)
         is_shown[picked.candidates.take(picked.rows)] = True
         is_put, is_old = picked.types == PUT, picked.keys.commit_ts <= self._since
         decided = is_old & (is_put | (picked.types == DELETE))
         was_shown = decided & self._past.undecided(picked.keys.is_new, decided)
         self._past.go_on(picked.keys.is_new, decided)
-        self._then.add_numbers(numbers[was_shown & is_put])
-        self._now.add_numbers(numbers[is_shown & is_put])
+        self._past_sum.add_numbers(numbers[was_shown & is_put])
+        self._present_sum.add_numbers(numbers[is_shown & is_put])
         return np.flatnonzero(is_shown & ~is_old)
 
 
 class ChangedRawScanner:
-    """Scans the raw pairs of API V2 that a store shows and a chain does not."""
+    """A scanner of the RawKV API V2 data that differs between a store and a backup chain."""
 
     def __init__(
         self,
@@ -120,7 +137,7 @@ class ChangedRawScanner:
         layout: RawLayout,
         chain: RecordSource,
     ) -> None:
-        """The layout's start is where the chain ended."""
+        """Prepare the scan; `layout.start_ts` is the end of the backup chain."""
         self._shown = RawScanner(database, family, lower, upper, layout, shows_all=True)
         self._records = ChangedRecords(_batches(self._shown), chain, RAW_PAIRS, KeySum())
 
@@ -129,7 +146,9 @@ class ChangedRawScanner:
         return self._shown.newest_ts
 
     def scan_batch(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next (data keys, values); None at the end. Raises as both sides do."""
+        """Return the next (data keys, values), or None; raise the errors of
+        `ChangedRecords.take`.
+        """
         return self._records.take()
 
 

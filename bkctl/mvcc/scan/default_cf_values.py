@@ -1,8 +1,8 @@
-"""Values of the `default` family, fetched beside a scan of the `write` family.
+"""Fetches default CF values in step with a scan of the write CF.
 
-Both families are in user key order, so one forward iterator serves all keys; it seeks only when the
-next key wanted turns out to be far ahead. Where it meets many values that nobody wants, as with an
-incremental backup, keys are looked up one by one instead.
+Both column families are in user key order, so one forward iterator serves all keys; it seeks only
+if the next key is far ahead. If most scanned values are not needed, as in an incremental backup,
+keys are looked up individually instead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 
 _BARREN_CHUNKS = 2
-# So many values have to be seen, and so many of them a wanted one, to call the wanted ones few.
+# Switch to lookups after _SAMPLE values were scanned, if at most one in _FEW was needed.
 _SAMPLE = 1024
 _FEW = 4
 _LOOKUP_BYTES = 6 << 20
@@ -32,7 +32,9 @@ _NO_VALUES = ByteStrings.of(())
 
 
 class LongValues:
-    """Looks values up by data keys (with ~start_ts) that are asked for in ascending order."""
+    """A reader of default CF values by data key (with ~start_ts); keys must be
+    in ascending order.
+    """
 
     def __init__(self, database: Database, upper: bytes) -> None:
         self._database, self._upper = database, upper
@@ -44,13 +46,13 @@ class LongValues:
         self._usual_size = 0
 
     def count_in(self, size: int) -> int:
-        """How many values like those fetched last come to `size` bytes; none before the first."""
+        """Estimate from the last fetch how many values fit in `size` bytes; 0 before any fetch."""
         return size // self._usual_size if self._usual_size else 0
 
     def fetch(self, keys: ByteStrings) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield (keys, values) in order, in chunks of some MiB or one value.
+        """Yield (keys, values) in order, in chunks of a few MiB or of one large value.
 
-        Raises CorruptionError for a key that is not there: its write record refers to nothing.
+        Raise CorruptionError for a missing key, which means a dangling write record.
         """
         start, barren = 0, 0
         while start < len(keys):
@@ -59,10 +61,10 @@ class LongValues:
                 stop += _count_upto(keys.slice(start, len(keys)), self._last)
             if stop > start:
                 wanted = keys.slice(start, stop)
-                yield from self._resolved(wanted, self._stored_of(wanted))
+                yield from self._resolved(wanted, self._take_buffered(wanted))
                 start, barren = stop, 0
                 continue
-            if self._are_few() and (stored := self._look_up(keys.slice(start, len(keys)))):
+            if self._is_sparse() and (stored := self._look_up(keys.slice(start, len(keys)))):
                 stop = start + len(stored)
                 yield from self._resolved(keys.slice(start, stop), stored)
                 start = stop
@@ -71,9 +73,9 @@ class LongValues:
             self._load(keys[start], far=barren > _BARREN_CHUNKS)
 
     def of(self, segment: EntrySegment) -> Iterator[tuple[EntrySegment, ByteStrings]]:
-        """The entries in order, each few with the values that are theirs in `default`.
+        """Yield consecutive slices of `segment`, each with its default CF values.
 
-        Raises what `fetch` does.
+        Raise the same errors as `fetch`.
         """
         if not len(segment.default_keys):
             yield segment, _NO_VALUES
@@ -83,32 +85,34 @@ class LongValues:
         for _, values in self.fetch(segment.default_keys):
             fetched += len(values)
             stop = len(segment) if fetched == len(rows) else int(rows[fetched - 1]) + 1
-            is_whole = stop - start == len(segment)
-            yield segment if is_whole else segment.slice(start, stop), values
+            is_entire = stop - start == len(segment)
+            yield segment if is_entire else segment.slice(start, stop), values
             start = stop
-            del values  # or they are kept while the next are read
+            del values  # free them before the next values are read
 
-    def _are_few(self) -> bool:
-        """Whether few of the values that were scanned were wanted."""
+    def _is_sparse(self) -> bool:
+        """Return whether only a small share of the scanned values was needed."""
         return self._seen >= _SAMPLE and self._seen >= _FEW * self._wanted
 
     def _resolved(
         self, keys: ByteStrings, stored: StoredValues
     ) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """(keys, values) in order; values that lie in blob files are fetched a few at a time."""
+        """Yield (keys, values) in order, fetching values from blob files a few at a time."""
         assert self._scan is not None
         while len(keys):
             try:
                 values = self._scan.resolve(keys, stored)
             except CorruptionError as e:
-                raise self._at_first(keys, stored) or e from None
+                raise self._first_error(keys, stored) or e from None
             count = len(values)
             self._usual_size = max(_LEAST_SIZE, int(values.lengths.sum()) // count)
             yield keys.slice(0, count), values
             keys, stored = keys.slice(count, len(keys)), stored.slice(count, len(stored))
 
-    def _at_first(self, keys: ByteStrings, stored: StoredValues) -> CorruptionError | None:
-        """What is wrong with the first of some values that cannot be read."""
+    def _first_error(self, keys: ByteStrings, stored: StoredValues) -> CorruptionError | None:
+        """Return the error for the first unreadable value, or None if each can
+        be read by itself.
+        """
         assert self._scan is not None
         for row in range(len(keys)):
             try:
@@ -118,20 +122,22 @@ class LongValues:
         return None
 
     def _look_up(self, keys: ByteStrings) -> StoredValues | None:
-        """The values of the first of `keys`, all behind the chunk at hand, without scanning."""
+        """Look up the first few `keys`, which follow the buffered chunk; return None if
+        unsupported.
+        """
         if not self._can_look_up or self._scan is None:
             return None
         stored = self._scan.lookup(keys, _LOOKUP_BYTES)
-        # Whatever cannot be told this way, the scan tells.
+        # If lookups cannot answer, fall back to scanning from now on.
         self._can_look_up = stored is not None
         return stored
 
-    def _stored_of(self, keys: ByteStrings) -> StoredValues:
-        """The values of keys that are all within the chunk at hand, which is used up to them."""
+    def _take_buffered(self, keys: ByteStrings) -> StoredValues:
+        """Return the values of keys within the buffered chunk, and consume the chunk up to them."""
         index = _find(keys, self._keys)
         self._wanted += len(index)
         stored = self._stored.thinned(index)
-        # The next keys asked for are likely to be the next ones here.
+        # The next requested keys are probably the next ones in the chunk.
         used = int(index[-1]) + 1
         self._keys = self._keys.slice(used, len(self._keys))
         self._stored = self._stored.slice(used, len(self._stored))
@@ -142,7 +148,7 @@ class LongValues:
             self._scan = self._database.scan_columns("default", key, self._upper)
         elif far:
             self._scan.seek(key)
-        # What is used up makes room for it.
+        # Free the consumed chunk before reading the next.
         self._keys, self._stored = _NO_VALUES, StoredValues(_NO_VALUES)
         read = self._scan.take_stored()
         if read is None:
@@ -159,22 +165,22 @@ def _count_upto(keys: ByteStrings, bound: bytes) -> int:
 
 
 def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
-    """The positions of `wanted` in `keys`, both ascending; CorruptionError for one not there."""
+    """Return the positions of `wanted` in `keys`, both sorted; raise CorruptionError if missing."""
     count = len(wanted)
     if wanted.equals(keys.slice(0, count)):
-        # Mostly the keys are the same, one for one.
+        # Usually the keys match one to one.
         return np.arange(count)
-    index, is_there = search(keys, wanted)
-    if not is_there.all():
-        raise _missing(wanted[int(is_there.argmin())])
+    index, is_found = search(keys, wanted)
+    if not is_found.all():
+        raise _missing(wanted[int(is_found.argmin())])
     return index
 
 
 def _missing(key: bytes) -> CorruptionError:
     return about(
         CorruptionError(
-            f"the value of {key.hex().upper()} is missing from the default family, though a write "
-            "record refers to it; the store is damaged"
+            f"the value of {key.hex().upper()} is missing from the default column family, "
+            "although a write record refers to it; the store is corrupt"
         ),
         key,
     )

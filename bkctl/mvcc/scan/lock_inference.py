@@ -1,9 +1,9 @@
-"""What has to become of a transaction that nobody can end any more: its cluster is dead.
+"""Infers the status of an unfinished transaction in a cluster that is offline.
 
-All that can ever be known of it is there. A transaction without a commit record of its primary was
-not committed, but for one kind: of an async commit, the primary's lock names all other keys, and if
-each of them is locked it counts as committed, at the latest of their min_commit_ts.
-Source: TiKV's check_txn_status, check_secondary_locks; client-go's resolveAsyncCommitLock.
+No more records can be written. A transaction whose primary key has no commit record was not
+committed, with one exception: for an async commit, the primary lock lists all other keys, and if
+each of them is locked, the transaction is committed at their highest min_commit_ts. Source: TiKV's
+check_txn_status, check_secondary_locks; client-go's resolveAsyncCommitLock.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ from bkctl.mvcc.format.lock import PESSIMISTIC, Lock, parse_lock
 from bkctl.store.scan.rocksdb_scan import RecordReader
 
 Home = Callable[[bytes], RecordReader | None]
-"""The store whose replica counts for a raw user key; None if none is known to have all of it."""
+"""Returns the selected store for a raw user key, or None if no replica is known to be complete."""
 End = tuple[int | None]
-"""(commit_ts,), or (None,) for one that is rolled back."""
+"""A transaction's outcome: (commit_ts,), or (None,) if it was rolled back."""
 FindEnd = Callable[[bytes, int], End | None]
-"""What a record of (raw user key, start_ts) says, on any store; None if there is none."""
+"""Returns the outcome recorded on any store for (raw user key, start_ts), or None."""
 
 
 def presume_end(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
-    """The end of a transaction whose primary has no record; None where a key's store is missing."""
-    is_known, lock = _lock_of(primary, start_ts, home)
+    """Infer the outcome of a transaction whose primary key has no commit or rollback record.
+
+    Return None if the store for one of its keys is unavailable.
+    """
+    is_known, lock = _find_lock(primary, start_ts, home)
     if not is_known:
         return None
     if lock is None or lock.lock_type == PESSIMISTIC or not lock.use_async_commit:
@@ -34,7 +37,7 @@ def presume_end(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) ->
         end = find_end(secondary, start_ts)
         if end is not None:
             return end
-        is_known, own = _lock_of(secondary, start_ts, home)
+        is_known, own = _find_lock(secondary, start_ts, home)
         if not is_known:
             return None
         if own is None or own.lock_type == PESSIMISTIC or not own.use_async_commit:
@@ -43,8 +46,10 @@ def presume_end(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) ->
     return (commit_ts,)
 
 
-def _lock_of(raw_key: bytes, start_ts: int, home: Home) -> tuple[bool, Lock | None]:
-    """(whether it can be known, the transaction's lock on a key)."""
+def _find_lock(raw_key: bytes, start_ts: int, home: Home) -> tuple[bool, Lock | None]:
+    """Return whether the key's store is available, and the transaction's lock
+    on the key or None.
+    """
     database = home(raw_key)
     if database is None:
         return False, None

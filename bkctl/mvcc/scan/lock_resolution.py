@@ -1,12 +1,12 @@
-"""What became of locks: a lock's primary key tells whether its transaction is committed.
+"""Resolves transaction locks by looking up the transaction's status at its primary key.
 
-As TiKV does before it resolves a lock, the records of the primary are searched for the lock's
-start_ts. Found there, the transaction's end is final, whatever else the store lacks; not found,
-it is undecided here: the primary is locked itself, or is kept by another store. Where the whole
-of a dead cluster is at hand, nothing is undecided (`presume`).
+As in TiKV, the primary key's write records are searched for the lock's start_ts. If one is found,
+the outcome is final, whatever else the store is missing. Otherwise the lock is unresolved: the
+primary key is locked too, or is on another store. If all data of an offline cluster is available,
+every outcome can be inferred (`lock_inference`).
 
-A value committed at or below the snapshot's timestamp counts with that commit_ts, though no write
-record says so yet. Source: TiKV's `get_txn_commit_record`, `check_txn_status`.
+A value committed at or before the snapshot's timestamp is read with that commit_ts, although it has
+no write record yet. Source: TiKV's `get_txn_commit_record`, `check_txn_status`.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ Record = tuple[bytes, bytes]
 
 
 class Decider(Protocol):
-    """Who knows what became of locks."""
+    """A source of transaction statuses for resolving locks."""
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
-        """What became of a lock's transaction; None where that is not known."""
+        """Return the status of a lock's transaction, or None if it is unknown."""
 
     def why_undecided(self, lock: Lock) -> str:
-        """Say why `decide` gave None."""
+        """Explain why `decide` returned None for a lock."""
 
 
 class DecidedLocks:
-    """A Decider of what was decided before, elsewhere."""
+    """A Decider that answers from a list of locks that were already resolved."""
 
     def __init__(self, decided: Iterable[DecidedLock]) -> None:
         self._known = {(each.primary, each.start_ts): each for each in decided}
@@ -63,21 +63,23 @@ class DecidedLocks:
         return None if found is None else replace(found, key=raw_key)
 
     def why_undecided(self, lock: Lock) -> str:
-        return "no store that is read holds the end of its transaction"
+        return "none of the stores being read has a commit or rollback record of the transaction"
 
 
 class LockDecider:
-    """Decides locks by the stores that `open_stores` opens when a lock asks for them."""
+    """A Decider that looks up transactions in stores, which `open_stores` opens on demand."""
 
     def __init__(
         self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
     ) -> None:
-        """`home` is given where the cluster is dead: transactions without an end get one."""
+        """Prepare the lookups; pass `home` for an offline cluster, to infer unfinished
+        transactions.
+        """
         self._open_stores, self._home = open_stores, home
         self._known: dict[tuple[bytes, int], tuple[int | None, bool]] = {}
 
     def decide(self, raw_key: bytes, lock: Lock) -> DecidedLock | None:
-        """What became of a lock's transaction; None where this store does not tell."""
+        """Return the status of a lock's transaction, or None if the stores do not show it."""
         asked = lock.primary, lock.start_ts
         if asked not in self._known:
             if len(self._known) >= _REMEMBERED:
@@ -96,20 +98,26 @@ class LockDecider:
         return next((end for end in ends if end is not None), None)
 
     def why_undecided(self, lock: Lock) -> str:
-        """Say why `decide` gave None."""
+        """Explain why `decide` returned None for a lock."""
         key = versioned_key(lock.primary, 0)[:-TS_SIZE]
         for database in self._open_stores():
             value = database.get("lock", key)
             if value is not None and parse_lock(value).start_ts == lock.start_ts:
-                return "its primary is locked too, so nothing is decided"
-        return "this store holds no trace of its primary, which another store decides"
+                return (
+                    "its primary is locked too, so the transaction is neither committed nor "
+                    "rolled back"
+                )
+        return (
+            "this store has no record of the primary key, so the transaction's status is on "
+            "another store"
+        )
 
 
 def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | None:
-    """(commit_ts, or None if rolled back) of the transaction; None if it has no record here."""
+    """Return (commit_ts,), (None,) for a rollback, or None if the store has no record of either."""
     first = versioned_key(primary, MAX_TS)
     last = first[:-TS_SIZE] + encode_ts(start_ts)
-    # A transaction's records lie at its start_ts or behind it in time, so before it in the store.
+    # A transaction's records are at or after its start_ts, and newer versions sort first.
     scan = database.scan("write", first, last + b"\0", readahead=0)
     while records := scan.take(_BATCH):
         for key, value in records:
@@ -126,10 +134,10 @@ def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | No
 
 
 class WithDecided:
-    """A scan of write records with those that decided locks stand for in their places."""
+    """A scan of write records, merged with the records that resolved locks would produce."""
 
     def __init__(self, scan: RecordScan, decided: Iterable[Record]) -> None:
-        """`decided` are records in key order, as `committed_records` gives them."""
+        """Merge `scan` with `decided`, the sorted records from `committed_records`."""
 
         def stored() -> Iterator[Record]:
             while records := scan.take(_BATCH):
@@ -146,9 +154,9 @@ class WithDecided:
 
 
 def committed_records(locks: Iterator[Record], end_ts: int, decider: Decider) -> Iterator[Record]:
-    """The write records that locks (data key, lock) stand for, committed by `end_ts`, in key order.
+    """Yield, in key order, a write record for each lock whose transaction committed by `end_ts`.
 
-    The locks must all have been decided before.
+    `locks` are (data key, lock record) pairs, all of which must already be resolved.
     """
     for data_key, value in locks:
         raw_key, lock = decode_data_key(data_key), parse_lock(value)
@@ -160,9 +168,12 @@ def committed_records(locks: Iterator[Record], end_ts: int, decider: Decider) ->
 
 
 def _write_record(lock: Lock) -> bytes:
-    """The write record that a lock becomes with its commit."""
+    """Return the write record that committing a lock produces."""
     if lock.lock_type not in (PUT, DELETE):
-        raise CorruptionError(f"a lock of type {lock.lock_type} holds no value")
+        raise CorruptionError(
+            f"cannot resolve a transaction lock of type {lock.lock_type} as committed: it "
+            "holds no value"
+        )
     record = bytes([lock.lock_type]) + encode_uvarint(lock.start_ts)
     if lock.short_value is None:
         return record

@@ -1,15 +1,15 @@
-"""The raw scanner: raw pairs of one column family, in batches, as the API version lays them out.
+"""Scans the RawKV data of one column family in batches, in the layout of each API version.
 
     API V1     z | user key                    user value
     API V1TTL  z | user key                    user value | expiry (8, BE)
     API V2     z | memcomparable(key) | ~ts    user value | [expiry (8, BE)] | flags
                key: r | keyspace (3, BE) | user key
-               flags: 1 an expiry stands before them, 2 the key is deleted
+               flags: 1 an expiry precedes the flags, 2 the key is deleted
 
-An expiry is a unix second, 0 under V1TTL for never. Of V2's versions of a key the newest at or
-before the end timestamp counts. What had expired by then, or was deleted, is left out; an
-incremental backup (V2 only) keeps what changed since its start, deletes included. What stands
-behind a user value stays there, so that a restored store has it, and is not counted. Source:
+An expiry is in Unix seconds; in V1TTL, 0 means never. In V2, a key's newest version at or before
+the end timestamp is visible. Keys that were expired or deleted by then are skipped; an incremental
+backup (V2 only) keeps all changes since its start, including deletes. The expiry and flags stay
+attached to the value, so that a restore keeps them, but are not counted in the totals. Source:
 TiKV's components/api_version, src/storage/raw/raw_mvcc.rs, components/backup.
 """
 
@@ -31,7 +31,9 @@ _HAS_EXPIRY, _IS_DELETED = 1, 2
 
 
 class RawLayout(Struct, frozen=True):
-    """How pairs are laid out, and which of them count: TSOs, `start_ts` 0 for a full backup."""
+    """The API version and the time range (TSOs) of a RawKV scan; `start_ts` is
+    0 for a full backup.
+    """
 
     api_version: int
     start_ts: int
@@ -39,12 +41,12 @@ class RawLayout(Struct, frozen=True):
 
     @property
     def expired_by(self) -> int | None:
-        """The unix second by which pairs have expired that do not count; None if none can."""
+        """The Unix time at which expiry is evaluated; None if keys cannot expire."""
         return expired_by(self.end_ts, self.api_version)
 
 
 class RawScanner:
-    """Scans `[lower, upper)` (data keys) of a column family."""
+    """A scanner of the RawKV data in the data key range `[lower, upper)` of a column family."""
 
     def __init__(
         self,
@@ -56,18 +58,18 @@ class RawScanner:
         *,
         shows_all: bool = False,
     ) -> None:
-        """With `shows_all`, pairs of V2 from before the layout's start are shown, too."""
+        """Prepare the scan; `shows_all` includes V2 keys that are older than `layout.start_ts`."""
         self._scan = database.scan_columns(family, lower, upper)
         self._layout, self._shows_all = layout, shows_all
-        # V2: the key whose versions were being looked at, and whether one has been chosen.
+        # V2: the last key of the previous batch, and whether one of its versions was selected.
         self._previous, self._is_chosen = b"", False
         self.newest_ts = 0
-        """V2: the newest version that was seen, of whatever time."""
+        """V2: the newest timestamp seen so far, even after `end_ts`."""
 
     def scan_batch(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next (data keys, values), some MiB of them at most or one record; None at the end.
+        """Return the next (data keys, values), up to a few MiB or one record, or None at the end.
 
-        Raises CorruptionError for a key or value that cannot be of the API version.
+        Raise CorruptionError for a key or value that is invalid for the API version.
         """
         while (batch := self._scan.take()) is not None:
             keys, values = batch
@@ -79,7 +81,7 @@ class RawScanner:
         return None
 
     def _choose(self, keys: ByteStrings, values: ByteStrings) -> I64 | None:
-        """Which records count; None for all of them."""
+        """Return the indexes of the visible records, or None if all are visible."""
         layout = self._layout
         if layout.api_version == API_V2:
             return self._choose_versions(keys, values)
@@ -97,7 +99,7 @@ class RawScanner:
         groups = np.cumsum(read.is_new)
         visible = np.flatnonzero(read.commit_ts <= np.uint64(layout.end_ts))
         of_group = groups[visible]
-        # The newest version comes first. Group 0 are more versions of the batch before's key.
+        # The newest version comes first. Group 0 continues the previous batch's last key.
         before = np.concatenate(([0 if self._is_chosen else -1], of_group[:-1]))
         chosen: I64 = visible[of_group != before]
         is_last_chosen = bool(len(of_group)) and int(of_group[-1]) == int(groups[-1])
@@ -118,9 +120,9 @@ class RawScanner:
 
 
 class Tails(Struct, frozen=True):
-    """What stands behind the user values of API V2: how long it is, and what it says.
+    """The parsed suffixes of API V2 values: their lengths, delete flags and expiry times.
 
-    `expiries` are 0 where there is none.
+    `expiries` is 0 for a value without an expiry.
     """
 
     lengths: I64
@@ -129,7 +131,7 @@ class Tails(Struct, frozen=True):
 
     @classmethod
     def read(cls, keys: ByteStrings, values: ByteStrings) -> Tails:
-        """Read them; CorruptionError, naming the key, for a value that cannot be one of V2."""
+        """Parse the suffixes; raise CorruptionError, naming the key, for an invalid V2 value."""
         _check_lengths(keys, values, 1)
         flags: U8 = values.last(1).ravel()
         unknown = flags > (_HAS_EXPIRY | _IS_DELETED)
@@ -137,7 +139,7 @@ class Tails(Struct, frozen=True):
             number = int(unknown.argmax())
             error = CorruptionError(
                 f"the value of {keys[number].hex().upper()} ends in the flags "
-                f"{int(flags[number]):#04x}, which API V2 does not know"
+                f"{int(flags[number]):#04x}, which are not valid in API V2"
             )
             raise about(error, keys[number])
         has_expiry = (flags & _HAS_EXPIRY) != 0
@@ -152,14 +154,14 @@ class Tails(Struct, frozen=True):
         return cls(lengths, (flags & _IS_DELETED) != 0, expiries)
 
     def expired(self, layout: RawLayout) -> Mask:
-        """Which had expired by the layout's end."""
+        """Return a mask of the values that have expired by `layout.end_ts`."""
         has_expiry = self.lengths > 1
         result: Mask = has_expiry & (self.expiries <= np.uint64(layout.expired_by or 0))
         return result
 
 
 def is_deletion(values: ByteStrings) -> Mask:
-    """Which values of API V2 say that their key is deleted; all must be some bytes long."""
+    """Return a mask of the API V2 values that mark a delete; no value may be empty."""
     flags: U8 = values.last(1).ravel()
     result: Mask = (flags & _IS_DELETED) != 0
     return result
@@ -168,9 +170,9 @@ def is_deletion(values: ByteStrings) -> Mask:
 def account_raw(
     counted: Accounting, keys: ByteStrings, values: ByteStrings, api_version: int
 ) -> None:
-    """Count records (data keys, values as stored) by user keys and user values.
+    """Add stored RawKV records to `counted`, counting only their user keys and user values.
 
-    Raises CorruptionError for a record that cannot be of the API version.
+    Raise CorruptionError for a record that is invalid for the API version.
     """
     if api_version == API_V2:
         tails = Tails.read(keys, values)
@@ -188,8 +190,8 @@ def _check_lengths(keys: ByteStrings, values: ByteStrings, least: int) -> None:
         key = keys[int(values.lengths.argmin())]
         version = API_NAMES[API_V1TTL if least == _EXPIRY_SIZE else API_V2]
         error = CorruptionError(
-            f"the value of {key.hex().upper()} is too short to end as values of API {version} do; "
-            "the store is damaged, or not of that API version"
+            f"the value of {key.hex().upper()} is too short to hold the expiry or flags of API "
+            f"{version}; the store is corrupt, or uses a different API version"
         )
         if version == API_NAMES[API_V2]:
             raise about(error, key)

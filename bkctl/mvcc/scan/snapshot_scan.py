@@ -1,7 +1,7 @@
-"""The entry scanner: what a snapshot at end_ts shows of a key range, in batches of 1,024 entries.
+"""Scans the entries of a key range that are visible at end_ts, in batches of 1,024.
 
-It looks at locks, reads versions, has `bkctl.mvcc.scan.visible_versions` choose among them, and
-fetches long values beside them.
+The scanner checks locks, reads versions, selects the visible ones with
+`bkctl.mvcc.scan.visible_versions`, and fetches their default CF values.
 """
 
 from __future__ import annotations
@@ -24,19 +24,22 @@ from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
 
 _LOCKS_AT_A_TIME = 1024
-# Between batches a scan can be stopped, and tells how far it is.
+# Limit the batch size, because a scan can only be stopped or report progress between batches.
 _LONG_BATCH_BYTES = 16 << 20
 
 
 class Writes(Protocol):
-    """A scan of write records, by key; see `ColumnScan.take`."""
+    """A scan of write records in key order; see `ColumnScan.take`."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """The next keys and records; None at the end."""
+        """Return the next batch of keys and records, or None at the end."""
 
 
 class EntryScanner:
-    """Scans `[lower, upper)` (data keys) of a transactional store at `end_ts`, since `start_ts`."""
+    """A scanner of the versions visible at `end_ts` and committed after `start_ts`.
+
+    It reads the data key range `[lower, upper)` of a transactional store.
+    """
 
     def __init__(
         self,
@@ -47,12 +50,12 @@ class EntryScanner:
         end_ts: int,
         deletes_after: int | None = None,
     ) -> None:
-        """With `deletes_after`, deletes behind that time are shown whatever `start_ts` is."""
+        """Prepare the scan; deletes after `deletes_after` are returned regardless of `start_ts`."""
         self.picker = Picker(start_ts, end_ts, deletes_after)
         self._database = database
         self._lower, self._upper = lower, upper
         self._end_ts = end_ts
-        # Versions outside of the window are not shown, and hide none inside.
+        # Versions outside the time range are not returned, and cannot hide versions inside it.
         window = None
         if 0 < start_ts < end_ts:
             window = Suffixes(MAX_TS - end_ts, MAX_TS - start_ts - 1)
@@ -64,14 +67,14 @@ class EntryScanner:
 
     @property
     def newest_ts(self) -> int:
-        """The newest commit that was read so far, of whatever time."""
+        """The newest commit timestamp read so far, even after `end_ts`."""
         return self.picker.newest_ts
 
     def check_locks(self, decider: Decider | None = None) -> list[DecidedLock]:
-        """Raise KeyIsLockedError for the first lock in the range that blocks end_ts.
+        """Raise KeyIsLockedError for the first lock in the range that blocks a read at end_ts.
 
-        With a `decider`, locks whose transaction's end it knows do not block: they are returned,
-        and the values that they committed by end_ts are scanned with the rest.
+        Locks that `decider` can resolve do not block. They are returned, and values that they
+        committed by end_ts are included in the scan.
         """
         decided: list[DecidedLock] = []
         for data_key, value in self._locks():
@@ -82,18 +85,18 @@ class EntryScanner:
                     continue
                 found = None if decider is None else decider.decide(raw_key, lock)
             except CorruptionError as e:
-                # Be it the lock's record or its primary's: this key is what nobody can tell of.
+                # Whether the lock or its primary's record is corrupt, this key is the one affected.
                 e.raw_key = raw_key
                 raise
             if found is None:
-                raise _is_locked(raw_key, lock, decider)
+                raise _locked_error(raw_key, lock, decider)
             decided.append(found)
         if decider is not None and decided:
             self.count_decided(decider)
         return decided
 
     def count_decided(self, decider: Decider) -> None:
-        """Scan with the rest what locks committed by end_ts, as far as `decider` knows of them."""
+        """Include in the scan the values of locks that `decider` finds committed by end_ts."""
         records = committed_records(self._locks(), self._end_ts, decider)
         writes = self._database.scan("write", self._lower, self._upper)
         self._writes = WithDecided(writes, records)
@@ -104,27 +107,27 @@ class EntryScanner:
             yield from records
 
     def reads(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield keys and write records as they are read; not to be used beside `scan_entries`."""
+        """Yield batches of keys and write records as read; do not combine with `scan_entries`."""
         while (read := self._writes.take()) is not None:
             self.versions += len(read[0])
             yield read
 
     def shown(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield those of `reads` that the snapshot shows."""
+        """Yield batches of the visible keys and write records."""
         for read in self.reads():
             if (segment := self.picker.pick(*read)) is not None:
                 yield segment.keys, segment.values
 
     def scan_entries(self, room: int = 0, until: bytes | None = None) -> EntryBatch | None:
-        """The next batch, or None at the end; raises CorruptionError, never ends early.
+        """Return the next batch of entries, or None at the end; raise CorruptionError if corrupt.
 
-        A batch has 1,024 entries (the last one fewer), or so many times 1,024 that all but the
-        last 1,024 of them count for less than `room` bytes, or more, which all do. Long values
-        count for what those before them did. A data key `until` is an end, too, behind which later
-        calls go on.
+        A batch has a multiple of 1,024 entries (the last one may have fewer), chosen so that all
+        but its last 1,024 take less than `room` bytes. If all buffered entries fit in `room`, all
+        are returned. The size of default CF values is estimated from earlier ones. The scan also
+        stops at the data key `until`, from which a later call can continue.
         """
         while self._pending_size < BATCH_LIMIT and (until is None or self.picker.user_key < until):
-            # Those few are all that is left of the last read: its memory is for the next one.
+            # Copy the few remaining entries, so that the previous read's buffers can be freed.
             self._pending = [segment.compact() for segment in self._pending]
             read = self._writes.take()
             if read is None:
@@ -140,7 +143,7 @@ class EntryScanner:
         return self._next_batch(size) if size else None
 
     def _count_before(self, data_key: bytes | None) -> int:
-        """How many of the pending entries there are before a key."""
+        """Return the number of pending entries before a data key."""
         count = self._pending_size
         if count and data_key is not None and self._pending[0].keys[0] >= data_key:
             return 0
@@ -152,8 +155,8 @@ class EntryScanner:
         return count
 
     def _batch_size(self, room: int) -> int:
-        whole = self._pending_size // BATCH_LIMIT
-        if whole < 2:
+        full_batches = self._pending_size // BATCH_LIMIT
+        if full_batches < 2:
             return BATCH_LIMIT
         if any(len(segment.default_keys) for segment in self._pending):
             expected = self.long_values.count_in(min(room, _LONG_BATCH_BYTES))
@@ -164,7 +167,7 @@ class EntryScanner:
         if sum(int(column.lengths.sum()) for column in columns) < room:
             return self._pending_size
         sizes = np.concatenate([segment.plain_sizes() for segment in self._pending])
-        totals = np.cumsum(sizes)[BATCH_LIMIT - 1 :: BATCH_LIMIT][: whole - 1]
+        totals = np.cumsum(sizes)[BATCH_LIMIT - 1 :: BATCH_LIMIT][: full_batches - 1]
         return BATCH_LIMIT * (1 + int(np.count_nonzero(totals < room)))
 
     def _next_batch(self, size: int) -> EntryBatch:
@@ -187,7 +190,7 @@ def _lock_at(data_key: bytes, value: bytes) -> Lock:
         raise CorruptionError(f"{e} at key {data_key.hex().upper()}") from None
 
 
-def _is_locked(raw_key: bytes, lock: Lock, decider: Decider | None) -> KeyIsLockedError:
+def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> KeyIsLockedError:
     why = "add --resolve-locks" if decider is None else decider.why_undecided(lock)
     error = KeyIsLockedError(
         f"key is locked: key {raw_key.hex().upper()}, primary {lock.primary.hex().upper()}, "

@@ -1,11 +1,11 @@
-"""Picks what a snapshot shows out of the versions that are read.
+"""Selects the versions that are visible in a snapshot from batches of write records.
 
-For each user key, versions newest first: those after end_ts are skipped; a GC fence at or below
-end_ts, a Put or a Delete decides, and older versions no longer matter; Lock and Rollback records
-are passed over. A Put is emitted if it is newer than start_ts, a Delete too when incremental.
+A user key's versions are visited newest first. Versions after end_ts are skipped, as are Lock and
+Rollback records. The first Put, Delete, or GC fence at or before end_ts decides the key, and hides
+older versions. A Put is emitted if it is newer than start_ts, and so is a Delete in an incremental
+backup.
 
-What is read is looked at as columns (`bkctl.mvcc.format.version_batch`), some thousand versions at
-a time.
+The selection is vectorized (`bkctl.mvcc.format.version_batch`), a few thousand versions at a time.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from bkctl.mvcc.format.write import DELETE, PUT
 
 
 class DecidedKeys:
-    """Follows, from read to read, which keys are decided by a version that came before."""
+    """A tracker, across batches, of whether a newer version has already decided a key's value."""
 
     def __init__(self) -> None:
         self._decided = False
 
     def undecided(self, is_new: Mask, decides: Mask) -> Mask:
-        """Which versions have none before them, of their key, that decides it."""
-        is_behind = np.concatenate(([self._decided], decides[:-1]))
-        if (is_new | is_behind).all():
+        """Return a mask of the versions that no newer deciding version of their key precedes."""
+        follows_decision = np.concatenate(([self._decided], decides[:-1]))
+        if (is_new | follows_decision).all():
             return is_new
-        # What came last before each: that its key began (even numbers), or was decided (odd ones).
+        # Track the latest event before each version: a new key (even numbers) or a decision (odd).
         events = np.arange(0, 2 * len(decides), 2, dtype=np.int32)
-        events *= is_new | is_behind
-        events |= is_behind & ~is_new
+        events *= is_new | follows_decision
+        events |= follows_decision & ~is_new
         np.maximum.accumulate(events, out=events)
         undecided: Mask = events & 1 == 0
         return undecided
 
     def go_on(self, is_new: Mask, decides: Mask) -> None:
-        """Remember whether the last key of a read is decided."""
+        """Remember whether the last key of a batch is decided, for the next batch."""
         start = is_new.tobytes().rfind(1)
         if start >= 0:
             self._decided = bool(decides[start:].any())
@@ -56,7 +56,7 @@ class DecidedKeys:
 
 
 class Picked(Struct):
-    """Versions of a read: `records` are those of its `candidates`, shown are `rows` of these."""
+    """A batch of versions: `records` are the parsed `candidates`, and `rows` the visible ones."""
 
     keys: VersionKeys
     values: ByteStrings
@@ -66,7 +66,7 @@ class Picked(Struct):
     rows: I64
 
     def segment(self) -> EntrySegment:
-        """What is shown, as entries."""
+        """Return the visible versions as entries."""
         keys, values = self.keys.strings, self.values
         candidates, records, rows = self.candidates, self.records, self.rows
         among = slice(None) if len(rows) == len(candidates) else rows
@@ -86,14 +86,16 @@ class Picked(Struct):
 
 
 class Picker:
-    """Is given versions in key order, some at a time; it has come to `user_key`.
+    """A selector of visible versions from batches in key order; `user_key` is the last key seen.
 
-    `newest_ts` is the newest commit among them, of whatever time. With `has_fenced`, a key was not
-    shown for a GC fence: it is gone, and no delete tells of that.
+    `newest_ts` is the newest commit timestamp seen, even after `end_ts`. `has_fenced` is set once a
+    GC fence has hidden a key, which removes the key without a delete.
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
-        """With `deletes_after`, deletes behind that time are shown whatever `start_ts` is."""
+        """Prepare the selection; deletes after `deletes_after` are emitted regardless of
+        `start_ts`.
+        """
         self._start_ts, self._end_ts = start_ts, end_ts
         self._deletes_after = (start_ts or None) if deletes_after is None else deletes_after
         self._decisions = DecidedKeys()
@@ -102,12 +104,14 @@ class Picker:
         self.newest_ts = 0
 
     def pick(self, keys: ByteStrings, values: ByteStrings) -> EntrySegment | None:
-        """What the snapshot shows of one read, if anything; raises CorruptionError."""
+        """Return a batch's visible entries, or None if there are none; may
+        raise CorruptionError.
+        """
         picked = self.look_at(keys, values)
         return picked.segment() if len(picked.rows) else None
 
     def look_at(self, keys: ByteStrings, values: ByteStrings) -> Picked:
-        """Which versions of one read the snapshot shows; raises CorruptionError."""
+        """Parse a batch and determine its visible versions; may raise CorruptionError."""
         read = VersionKeys.read(keys, self.user_key)
         self.newest_ts = max(self.newest_ts, int(read.commit_ts.max()))
         try:
@@ -120,7 +124,7 @@ class Picker:
         wanted = visible & (read.commit_ts > np.uint64(self._start_ts))
         undecided = self._decisions.undecided(read.is_new, decides)
         candidates = np.flatnonzero(wanted & undecided)
-        # Where all are meant, as in most of a store, nothing is picked.
+        # Avoid a copy if all versions are candidates, as in most of a store.
         among = slice(None) if len(candidates) == len(keys) else candidates
         try:
             records = WriteRecords.read(values.take(among), types[among])
