@@ -70,7 +70,7 @@ def test_what_has_no_majority_is_told_and_refused_unless_that_is_allowed(tmp_pat
     found = regions(paths)
     assert found.code == 0
     assert "total: 1 region, 1 refused, 1 without a majority of voters available" in found.stdout
-    assert "not_leader: of its 4 voters 2 are available, fewer than a majority" in found.stdout
+    assert "not_leader: no Raft quorum: 2 of the Region's 4 voters are available" in found.stdout
     document = regions(paths, "--json", "--allow-minority").document
     (entry,) = document["regions"]
     assert (entry["store_id"], entry["majority"], document["refused"]) == (3, False, [])
@@ -108,7 +108,7 @@ def test_a_skipped_region_is_no_gap_and_a_gap_is_told(tmp_path: Path) -> None:
     assert document["regions"] == []
     assert document["gaps"] == [{"start_key": KEYS[12].hex().upper(), "end_key": ""}]
     shown = regions(paths).stdout
-    assert "waits for its data (a snapshot is under way): 2" in shown
+    assert "waiting for its data (a Raft snapshot is in progress): 2" in shown
     assert "gaps: 1 range of keys that no region covers" in shown
     assert decode(KEYS[12]).decode("ascii", "backslashreplace") in shown
     checked = regions(paths, "--check", "--json")

@@ -81,7 +81,8 @@ def test_logs_of_one_term_are_all_decided() -> None:
 def test_fewer_than_a_majority_are_told() -> None:
     choice = chosen({2: [replica_status()]})
     assert choice.lacking == (
-        "of its 3 voters 1 are available, fewer than a majority; missing: store 1, 3"
+        "no Raft quorum: 1 of the Region's 3 voters are available, fewer than a majority; "
+        "missing: store 1, 3"
     )
 
 
@@ -118,7 +119,7 @@ def test_a_witness_with_the_newest_log_has_nothing_to_read() -> None:
 
 def test_a_newest_log_that_waits_for_its_data_is_none_to_read() -> None:
     choice = chosen({1: [replica_status((7, 10))], 2: [replica_status((7, 11), state="applying")]})
-    assert "waits for its data" in choice.unfit
+    assert "is waiting for its data" in choice.unfit
 
 
 def test_a_region_that_was_merged_away_is_gone() -> None:
@@ -141,7 +142,7 @@ def test_a_replica_that_was_removed_has_taken_its_log_with_it() -> None:
     removed = gone(conf_ver=1)
     choice = chosen({1: [removed], 2: [removed], 3: [replica_status(version=2)]})
     assert choice.lacking == (
-        "of its 3 voters 1 are available, fewer than a majority; missing: "
+        "no Raft quorum: 1 of the Region's 3 voters are available, fewer than a majority; missing: "
         "store 1 (its replica was removed), 2 (its replica was removed)"
     )
 
@@ -196,7 +197,7 @@ def test_a_region_to_be_merged_into_an_unknown_one_may_be_merged() -> None:
     elsewhere = replica_status(region_id=9, version=3, voters=(3, 4, 5))
     for others in ([], [elsewhere], [gone(region_id=9, version=3)]):
         found = chosen({1: [source, *others], 2: [source, *others]})
-        assert "may have been" in found.unfit
+        assert "may already have been merged" in found.unfit
         stores = {1: [source, *others], 2: [source, *others]}
         assert choose_of(stores, allow_minority=True)[2].unfit == ""
 
@@ -216,5 +217,5 @@ def test_what_may_be_merged_takes_along_what_was_to_be_merged_into_it() -> None:
     first = replica_status(**MERGING)
     second = replica_status(region_id=9, state="merging", version=3, merge_target=(11, 2))
     found = choose_of({1: [first, second], 2: [first, second]})
-    assert "region 11" in found[9].unfit
-    assert "region 9" in found[2].unfit
+    assert "Region 11" in found[9].unfit
+    assert "Region 9" in found[2].unfit

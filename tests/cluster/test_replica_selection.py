@@ -68,7 +68,7 @@ def test_a_replica_that_waits_for_its_data_has_a_log_to_the_end(tmp_path: Path) 
         ),
     ]
     choices, regions, _ = elect(lefts)
-    assert "waits for its data" in choices[2].unfit
+    assert "is waiting for its data" in choices[2].unfit
     assert regions.region_map.regions == ()
 
 

@@ -130,7 +130,7 @@ def test_a_real_cluster(tmp_path: Path) -> None:
     done = real(repository, stores[2:], "--region-map", "store")
     assert (done.code, done.document["status"]) == (1, "failed")
     assert done.document["differences"]["total"] == 0
-    assert "were not compared: region 10: of its 3 voters 1 are available" in "\n".join(
+    assert "were not compared: region 10: no Raft quorum: 1 of the Region's 3 voters" in "\n".join(
         done.document["errors"]
     )
     done = real(repository, stores[2:], "--region-map", "store", "--allow-minority")

@@ -102,7 +102,7 @@ def test_what_was_left_unnamed_is_removed_when_it_is_old(tmp_path: Path) -> None
 
 
 def test_no_room_is_a_storage_error_with_advice(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match=r"missing.*TMPDIR or --work-dir"):
+    with pytest.raises(StorageError, match=r"missing.*--work-dir or TMPDIR"):
         PrivateFolder("mine-", tmp_path / "missing")
 
 

@@ -105,7 +105,7 @@ def test_one_that_does_nothing_at_all_is_killed(
     asked: Helper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid = pid_of(asked)
-    monkeypatch.setattr(helper, "_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(helper, "_POLL_SECONDS", 0.01)
     monkeypatch.setattr(helper, "SILENT_SECONDS", 0.1)
     with pytest.raises(HelperDiedError, match="did nothing"):
         list(asked.ask("hang"))
@@ -115,7 +115,7 @@ def test_one_that_does_nothing_at_all_is_killed(
 def test_waiting_for_it_ends_when_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = Helper(Handler, "test", lambda: True)
     pid = pid_of(asked)
-    monkeypatch.setattr(helper, "_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(helper, "_POLL_SECONDS", 0.01)
     monkeypatch.setattr(helper, "STOPPING_SECONDS", 0.1)
     with pytest.raises(CancelledError):
         list(asked.ask("hang"))

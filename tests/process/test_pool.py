@@ -282,7 +282,7 @@ def test_a_worker_without_a_sign_of_life_is_killed_after_a_minute(
     assert alive(pid)
     lost = losses(pool, pass_time(pool, clock, 2))
     assert [event.job for event in lost] == ["hang"]
-    assert "no sign of life for 60 s" in lost[0].reason
+    assert "no heartbeat for 60 s" in lost[0].reason
     assert "/store/db" in lost[0].reason
     assert not alive(pid)
     assert next_pid(pool) != pid  # another worker does what is left
@@ -297,7 +297,7 @@ def test_a_stopped_worker_is_killed_too(make_pool: MakePool, clock: Clock) -> No
         pass
     os.kill(pool.process_ids[0], signal.SIGSTOP)
     lost = losses(pool, pass_time(pool, clock, SILENT_SECONDS + 1))
-    assert "no sign of life" in lost[0].reason
+    assert "no heartbeat" in lost[0].reason
 
 
 def test_a_worker_that_works_on_is_left_alone(make_pool: MakePool, clock: Clock) -> None:
@@ -372,7 +372,7 @@ def test_cancelling_ends_a_worker_that_hangs(make_pool: MakePool, clock: Clock) 
 def test_closing_does_not_wait_for_a_worker_that_hangs(
     make_pool: MakePool, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.process.pool._LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("bkctl.process.pool._POLL_SECONDS", 0.01)
     pool = make_pool(jobs.hang)
     pool.adjust_with(1)
     pool.submit("hang")

@@ -24,9 +24,9 @@ def lacking(number: int, path: str | None = None) -> OSError:
     [
         (errno.ENOSPC, "/x: No space left on device"),
         (errno.EDQUOT, "/x: Disk quota exceeded"),
-        (errno.EMFILE, r"/x: Too many open files: a process may have \d+ \(ulimit -n\)"),
+        (errno.EMFILE, r"/x: Too many open files: the limit per process is \d+ \(ulimit -n\)"),
         (errno.ENFILE, "/x: Too many open files in system"),
-        (errno.EFBIG, r"\(ulimit -f\)"),
+        (errno.EFBIG, r"\(ulimit -f, "),
         (errno.ENOMEM, "/x: there is not enough memory"),
         (errno.EACCES, "^/x: Permission denied$"),
     ],
@@ -73,11 +73,11 @@ def test_an_abort_where_memory_or_threads_are_scarce_proves_no_damage(
     assert (how, is_crash) == (says, code < 0)
     Limit(monkeypatch, 5)
     how, is_crash = processes.ending_of(code)
-    assert how.startswith(f"{says}, maybe as no more processes or threads can be started")
+    assert how.startswith(f"{says}, possibly because no more processes or threads can be started")
     assert not is_crash
     monkeypatch.setattr(processes, "is_memory_limited", lambda: True)
     how, is_crash = processes.ending_of(code)
-    assert how.startswith(f"{says}, maybe as there is not enough memory")
+    assert how.startswith(f"{says}, possibly because there is not enough memory")
     assert not is_crash
 
 
@@ -85,7 +85,7 @@ def test_what_a_library_quotes_is_told() -> None:
     quoted = "IO error: No space left on device: While appending to file: /x/000009.sst"
     assert lack_in(quoted).startswith("No space left on device")
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    assert f"may have {most}" in lack_in("IO error: /x: Too many open files")
+    assert f"per process is {most}" in lack_in("IO error: /x: Too many open files")
     assert lack_in("Corruption: block checksum mismatch") == ""
 
 

@@ -55,10 +55,10 @@ def test_unknown_fields_of_every_kind_are_skipped() -> None:
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ("", "no region"),
-        ("0800", "no region"),
-        ("1200", "no id"),
-        ("12020800", "no id"),
+        ("", "no Region"),
+        ("0800", "no Region"),
+        ("1200", "no ID"),
+        ("12020800", "no ID"),
         ("080512020806", "unknown state 5"),
         ("1001", "region is a number"),
         ("0a00", "state is no number"),
@@ -155,11 +155,11 @@ def test_regions_without_whole_data_here_are_skipped_with_the_reason() -> None:
 
 
 def test_a_damaged_record_is_named_by_its_region() -> None:
-    with pytest.raises(CorruptionError, match=r"record of region 5 .*cut short"):
+    with pytest.raises(CorruptionError, match=r"record of Region 5 .*cut short"):
         load_regions([(region_state_key(5), b"\x12\x05")], store_id=1)
 
 
 def test_a_record_under_another_regions_key_is_corruption() -> None:
     value = encode_region_local_state(PeerState.NORMAL, region(6, b"", b""))
-    with pytest.raises(CorruptionError, match=r"record of region 5 .*it is of region 6"):
+    with pytest.raises(CorruptionError, match=r"record of Region 5 .*describes Region 6"):
         load_regions([(region_state_key(5), value)], store_id=1)

@@ -310,7 +310,7 @@ def test_nearly_all_regions_of_a_map_are_read_fast(
 def test_a_bad_region_among_many_is_named_by_its_place(at: int) -> None:
     entries = [{**FULL, "id": number} for number in range(1, 2001)]
     entries[at] = {**FULL, "id": 0}
-    with pytest.raises(RegionMapError, match=f"region at index {at}: id: 0 is no integer"):
+    with pytest.raises(RegionMapError, match=f"region at index {at}: id: 0 is not an integer"):
         pd.parse(json.dumps(entries), "map.json")
 
 
@@ -361,13 +361,13 @@ def test_what_is_no_json_is_the_same_error_in_any_pieces(text: str, size: int) -
 )
 @pytest.mark.parametrize("size", [1, 5, 100])
 def test_what_is_no_json_is_told_with_its_place(text: str, place: str, size: int) -> None:
-    with pytest.raises(RegionMapError, match=rf"^map\.json: no JSON at {place} \("):
+    with pytest.raises(RegionMapError, match=rf"^map\.json: invalid JSON at {place} \("):
         in_pieces(text, size)
 
 
 def test_a_value_without_end_is_not_kept_whole() -> None:
     pieces = (b'[{"id": "' if number == 0 else b"x" * (1 << 20) for number in range(1000))
-    with pytest.raises(RegionMapError, match="a value in it is longer than 16 MiB"):
+    with pytest.raises(RegionMapError, match="a JSON value is longer than 16 MiB"):
         pd._read(pieces, "map.json")
 
 
@@ -424,7 +424,7 @@ def test_a_file_is_loaded_and_named_in_errors(tmp_path: Path) -> None:
 
 def test_a_file_that_cannot_be_read_is_an_error(tmp_path: Path) -> None:
     for path in (tmp_path / "absent.json", tmp_path, Path("a\0b")):
-        with pytest.raises(RegionMapError, match="cannot read region map"):
+        with pytest.raises(RegionMapError, match="cannot read the Region map"):
             pd.load(path)
 
 

@@ -87,7 +87,7 @@ def test_what_a_server_says_of_an_error_is_told() -> None:
     ("address", "told"),
     [
         ("127.0.0.1:1", "PD does not answer (Connection refused)"),
-        ("ftp://127.0.0.1:1", "is no URL like http://10.0.0.1:2379"),
+        ("ftp://127.0.0.1:1", "is not a URL like http://10.0.0.1:2379"),
     ],
 )
 def test_where_nobody_answers_the_reason_is_told(address: str, told: str) -> None:
@@ -108,7 +108,7 @@ def test_a_keyspace_is_looked_up_by_its_name() -> None:
     with fake_pd(answering(b'{"id": 4242, "name": "orders", "state": "ENABLED"}')) as pd:
         assert fetch_keyspace_id(pd.address, "orders") == 4242
         assert pd.paths == ["/pd/api/v2/keyspaces/orders"]
-        with pytest.raises(UsageError, match="about another keyspace"):
+        with pytest.raises(UsageError, match="describes a different keyspace"):
             fetch_keyspace_id(pd.address, "others")
 
 
@@ -116,10 +116,10 @@ def test_a_keyspace_is_looked_up_by_its_name() -> None:
     ("answer", "says"),
     [
         (answering(b'"keyspace does not exist"', "500 Error"), "keyspace does not exist"),
-        (answering(b"{}"), "holds no id"),
-        (answering(b"[]"), "holds no id"),
-        (answering(b'{"id": true}'), "holds no id"),
-        (answering(b'{"id": 16777216}'), "16777216, which no keyspace has"),
+        (answering(b"{}"), "contains no keyspace ID"),
+        (answering(b"[]"), "contains no keyspace ID"),
+        (answering(b'{"id": true}'), "contains no keyspace ID"),
+        (answering(b'{"id": 16777216}'), "invalid keyspace ID 16777216"),
     ],
 )
 def test_another_answer_about_a_keyspace_is_refused(answer: Behaviour, says: str) -> None:
@@ -129,5 +129,5 @@ def test_another_answer_about_a_keyspace_is_refused(answer: Behaviour, says: str
 
 @pytest.mark.parametrize("name", ["a/b", "..", "a b", "", "x" * 65, "ä"])
 def test_what_can_be_no_name_is_not_asked_for(name: str) -> None:
-    with pytest.raises(UsageError, match="neither an id from 0 to 16777215 nor a name"):
+    with pytest.raises(UsageError, match="an ID from 0 to 16777215, or a name"):
         fetch_keyspace_id("127.0.0.1:1", name)

@@ -154,7 +154,7 @@ def test_keys_of_another_mode_are_told_when_the_plan_is_made(
     start_key: bytes, end_key: bytes, field: str, leader: Peer
 ) -> None:
     regions = RegionMap.build([region(42, start_key, end_key, leader=leader)])
-    with pytest.raises(RegionMapError, match=f"region 42: {field}"):
+    with pytest.raises(RegionMapError, match=f"Region 42: {field}"):
         make_plan(1, b"", b"", regions, False)
     assert make_plan(None, b"", b"", regions, True).ranges
 

@@ -54,7 +54,7 @@ def test_what_was_applied_and_never_was_committed_is_told() -> None:
     # That the merge is committed is not known here, either: the order of regions decides.
     store.entries(2, put(b"n", b"2"), merging(LEFT, 7, *true), commit=5)
     store.apply("all")
-    assert "another was applied, which never was committed" in store.trouble(2)
+    assert "which was never committed, was already applied" in store.trouble(2)
     assert store.progress[2].replica.region.start_key == b"m"
 
 
@@ -64,8 +64,9 @@ def test_a_source_that_lacks_what_was_committed_is_told_of_with_its_target() -> 
     store.entries(1, merging(RIGHT, 9))
     store.apply()
     for region_id in (1, 2):
-        assert "[region 2] its entries up to 9 are committed" in store.trouble(region_id)
-        assert "lacks those from 7 on" in store.trouble(region_id)
+        assert "[region 2] cannot apply a Region merge" in store.trouble(region_id)
+        assert "entries up to 9 are committed" in store.trouble(region_id)
+        assert "is missing those from 7 on" in store.trouble(region_id)
 
 
 def test_a_region_that_a_split_makes_can_be_merged_at_once() -> None:
@@ -117,15 +118,15 @@ def test_merges_that_wait_for_one_another_are_refused() -> None:
     store.entries(1, merging(RIGHT, 9))
     store.entries(2, merging(LEFT, 9))
     store.apply()
-    assert "it merges region 1, which waits for it" in store.trouble(1)
-    assert "it merges region 1, which waits for it" in store.trouble(2)
+    assert "merges Region 1, which waits for this Region" in store.trouble(1)
+    assert "merges Region 1, which waits for this Region" in store.trouble(2)
 
 
 def test_a_region_that_merges_itself_is_refused() -> None:
     store = two_regions()
     store.entries(1, merging(LEFT, 9))
     store.apply()
-    assert "it merges region 1, which waits for it" in store.trouble(1)
+    assert "merges Region 1, which waits for this Region" in store.trouble(1)
 
 
 def test_merges_of_merges_may_be_as_deep_as_they_like() -> None:
@@ -156,13 +157,13 @@ def test_merges_of_merges_may_be_as_deep_as_they_like() -> None:
     ("command", "why"),
     [
         (b"\x0a\xff\xff\xff\xff\x0f", "garbled"),
-        (b"\x00simple", "a partitioned store"),
+        (b"\x00simple", "partitioned-raft-kv"),
         (b"\x12\x02\x20\x05", "put is a number"),
         (b"\x12\x06\x22\x04\x0a\x02\xff\xfe", "garbled"),
         (admin("changes", []), "leaves a joint state"),
-        (admin("rollback", 7), "ends a merge that the region is not in"),
-        (admin("prepare", 5), "entries which are compacted"),
-        (admin("merge", {"source": RIGHT, "commit": 5, "entries": []}), "not ready for it here"),
+        (admin("rollback", 7), "rolls back a merge that the Region is not in"),
+        (admin("prepare", 5), "entries that are already compacted"),
+        (admin("merge", {"source": RIGHT, "commit": 5, "entries": []}), "not ready for the merge"),
         (put(b"a", b"1") | {"writes": [("put", "nosuch", b"a", b"1")]}, "column family nosuch"),
     ],
 )
@@ -171,7 +172,7 @@ def test_what_tikv_does_not_survive_is_told(command: Any, why: str) -> None:
     store.entries(1, put(b"a", b"1"), command, put(b"a", b"2"))
     store.apply()
     assert why in store.trouble(1)
-    assert store.trouble(1).startswith("[region 1] the raft log's entry 7 cannot be applied: ")
+    assert store.trouble(1).startswith("[region 1] Raft log entry 7 cannot be applied: ")
     assert store.values() == {b"a": b"1"}
     assert store.trouble(2) == ""
 
@@ -183,7 +184,7 @@ def test_an_admin_command_without_its_request_is_told(field: str) -> None:
     message = encode(6, 6, admin("hash", None))
     store.entries(1, message.data.replace(b"\x08\x05", b"\x08" + bytes([CODES[kind[field]]])))
     store.apply()
-    assert f"it has no {field}" in store.trouble(1)
+    assert f"the command has no {field}" in store.trouble(1)
 
 
 CODES = {"change": 1, "changes": 11, "witness": 14}
@@ -199,7 +200,7 @@ def test_an_epoch_that_cannot_grow_is_told() -> None:
         store.region(Region(1, b"", b"", MAX, MAX, peers(1)))
         store.entries(1, admin(kind, what, (MAX, MAX)))
         store.apply()
-        assert "epoch larger than 64 bits hold" in store.trouble(1)
+        assert "epoch overflow 64 bits" in store.trouble(1)
 
 
 @pytest.mark.parametrize("key", [b"", b"zz"])
@@ -222,7 +223,7 @@ def test_a_region_without_a_peer_here_is_told() -> None:
     store.region(region(1, b"", b"", peers=peers(1, 2, 3)))
     store.entries(1, put(b"a", b"1"))
     store.apply()
-    assert "the store's record of it has no peer on store 1" in store.trouble(1)
+    assert "is inconsistent: it lists no peer on store 1" in store.trouble(1)
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ def test_writes_are_read_and_last_as_rocksdb_has_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, piece: int
 ) -> None:
     seed = piece
-    monkeypatch.setattr(encrypted_kv, "_PIECE", 20_000 if piece == 1 else piece)
+    monkeypatch.setattr(encrypted_kv, "_BUFFER_BYTES", 20_000 if piece == 1 else piece)
     fill(tmp_path / "plain" / "db")
     store = encrypt_store(Path(shutil.copytree(tmp_path / "plain", tmp_path / "sealed")))
     sst = tmp_path / "ingested.sst"

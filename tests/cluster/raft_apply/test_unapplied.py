@@ -65,6 +65,6 @@ def test_it_is_complete_through_what_comes_before_all_that_was_left(
 
 
 def test_of_a_long_log_nobody_can_tell(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unapplied, "_MOST", 5)
+    monkeypatch.setattr(unapplied, "_MAX_ENTRIES", 5)
     assert through(*[command(commit(100))] * 5) == 99
     assert through(*[command(commit(100))] * 6) == 0

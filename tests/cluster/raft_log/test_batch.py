@@ -145,7 +145,7 @@ def test_entries_begin_where_those_of_other_regions_end() -> None:
 @pytest.mark.parametrize("ends", [(5, 3), (2, 9)])
 def test_entries_that_overlap_or_pass_the_end_are_told(ends: tuple[int, int]) -> None:
     item = Item(ENTRIES, 1, 1, 2, b"", varint(ends[0]) + varint(ends[1]))
-    with pytest.raises(CorruptionError, match="entries of region 1"):
+    with pytest.raises(CorruptionError, match="entries of Region 1"):
         read_spans([item], 1, 8)
 
 

@@ -102,7 +102,7 @@ def test_a_log_without_files_is_told(tmp_path: Path, names: list[str]) -> None:
 
 
 def test_a_folder_that_cannot_be_read_is_told(tmp_path: Path) -> None:
-    with pytest.raises(SourceError, match=r"none: the raft log cannot be read"):
+    with pytest.raises(SourceError, match=r"none: the Raft log directory cannot be read"):
         LogFiles([tmp_path / "none"], PlainFile)
 
 
@@ -115,7 +115,7 @@ def test_a_file_that_cannot_be_opened_is_told(tmp_path: Path) -> None:
         return PlainFile(path)
 
     before = os.listdir("/proc/self/fd")
-    with pytest.raises(SourceError, match=r"0002\.raftlog: cannot be read .Permission denied"):
+    with pytest.raises(SourceError, match=r"0002\.raftlog: .* cannot be read .Permission denied"):
         LogFiles([tmp_path], denied)
     assert os.listdir("/proc/self/fd") == before
 
@@ -185,7 +185,7 @@ def test_a_store_that_changes_all_the_time_is_given_up(tmp_path: Path) -> None:
         path.write_bytes(b"")
         return reader
 
-    with pytest.raises(SourceError, match="changed the raft log's files 200 times"):
+    with pytest.raises(SourceError, match="changed the Raft log's files 200 times"):
         LogFiles([tmp_path], replacing)
     assert count == 400
 
@@ -206,5 +206,5 @@ def test_more_files_than_may_be_open_are_told(
 ) -> None:
     make(tmp_path, 1)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (200, 200))
-    with pytest.raises(SourceError, match=r"raft log, have to be kept open, and only 200"):
+    with pytest.raises(SourceError, match=r"Raft log files have to be kept open, and only 200"):
         LogFiles([tmp_path], PlainFile)

@@ -50,7 +50,7 @@ def test_regions_without_entries_or_records(tmp_path: Path) -> None:
             assert log.term_of(region_id, 20) is None
             assert [*log.entries(region_id, 20, 20)] == []
             with pytest.raises(
-                CorruptionError, match=rf"region {region_id}: entries 20 to 21 .*no"
+                CorruptionError, match=rf"Region {region_id}: entries 20 to 21 .*no"
             ):
                 log.entries(region_id, 20, 22)
         assert log.raft_local_state(77) is None
@@ -61,7 +61,7 @@ def test_entries_that_are_not_held_are_told_at_once(tmp_path: Path, low: int, hi
     make_log(tmp_path)
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
-        with pytest.raises(CorruptionError, match=rf"region 2: entries {low} to .* 10 to 49"):
+        with pytest.raises(CorruptionError, match=rf"Region 2: entries {low} to .* 10 to 49"):
             log.entries(2, low, high)
 
 
@@ -96,7 +96,7 @@ def test_a_hole_in_the_append_queue_names_its_place(tmp_path: Path) -> None:
         PinnedRaftEngine([tmp_path]) as pinned,
         pytest.raises(
             CorruptionError,
-            match=rf"{path.name}: .* {file.places[1]}: entries of region 8 go on at 13, .* 11",
+            match=rf"{path.name}: .* {file.places[1]}: .*entries of Region 8 continue at 13, .* 11",
         ),
     ):
         pinned.read({})
@@ -147,7 +147,9 @@ def test_a_rewrite_begun_again_counts_from_there(tmp_path: Path) -> None:
 
 
 def test_an_unknown_mark_of_a_group_is_told(tmp_path: Path) -> None:
-    with pytest.raises(CorruptionError, match=r"0001\.rewrite: .*atomic group's mark says 7"):
+    with pytest.raises(
+        CorruptionError, match=r"0001\.rewrite: .*atomic group's marker has the invalid value 7"
+    ):
         rewritten(tmp_path, [b"\x07"])
 
 
@@ -157,10 +159,10 @@ def test_an_entry_that_is_another_is_told(tmp_path: Path) -> None:
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
         with pytest.raises(
-            CorruptionError, match=rf"{path.name}: .* offset 69: entry 10 of region"
+            CorruptionError, match=rf"{path.name}: .* offset 69: entry 10 of Region"
         ):
             log.term_of(6, 10)
-        with pytest.raises(CorruptionError, match="entry 11 of region 6 is damaged"):
+        with pytest.raises(CorruptionError, match="entry 11 of Region 6 is corrupt"):
             log.term_of(6, 11)
 
 
@@ -168,7 +170,7 @@ def test_a_damaged_state_is_told(tmp_path: Path) -> None:
     FileWriter(tmp_path, 1).add(Batch().put(6, b"R", b"\xff")).write()
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
-        with pytest.raises(CorruptionError, match="region 6: its raft state is damaged"):
+        with pytest.raises(CorruptionError, match="Region 6: the Raft state is corrupt"):
             log.raft_local_state(6)
 
 

@@ -115,7 +115,7 @@ def test_a_file_to_ingest_that_is_not_sound_is_told(tmp_path: Path, kind: str) -
         made = {"garbled": b"x" * 5000, "cut": content[:-200], "empty": b"", "damaged": damaged}
         path.write_bytes(made[kind])
     told = apply(store)[1]
-    assert told.trouble.startswith("[region 1] the raft log's entry 7 cannot be applied: ")
+    assert told.trouble.startswith("[region 1] Raft log entry 7 cannot be applied: ")
     assert f"import/{INGEST}" in told.trouble
     assert told.completeness.value == "behind"
     assert values(store) == {b"za": b"1"}

@@ -105,7 +105,7 @@ def test_a_store_that_recycles_faster_than_it_is_read_is_given_up(tmp_path: Path
     pinned_once = False
     with PinnedRaftEngine([tmp_path], open_file=Reader) as pinned:
         pinned_once = True
-        with pytest.raises(SourceError, match="over 20 times"):
+        with pytest.raises(SourceError, match="overwrote its Raft log 20 times"):
             pinned.read({})
 
 
@@ -136,6 +136,8 @@ def test_a_file_written_over_that_was_not_copied_is_told(tmp_path: Path) -> None
     with PinnedRaftEngine([tmp_path]) as pinned:
         log = pinned.read({})
         recycle(tmp_path, 1, 5)
-        with pytest.raises(CorruptionError, match="though it was sound when the log was opened"):
+        with pytest.raises(
+            CorruptionError, match="although it was valid when the Raft log was opened"
+        ):
             log.term_of(1, 10)
         assert indexes(log, 1, 20, 50) == [*range(20, 50)]

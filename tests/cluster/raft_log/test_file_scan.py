@@ -75,7 +75,9 @@ def test_batches_need_not_be_where_the_alignment_says(tmp_path: Path) -> None:
 def test_space_set_aside_is_no_damage_in_the_newest_file(tmp_path: Path, size: int) -> None:
     path = file_of(tmp_path).write(bytes(size))
     assert regions(path) == [1, 2, 3, 4, 5]
-    with pytest.raises(CorruptionError, match=rf"{path.name}: damaged at offset \d+"):
+    with pytest.raises(
+        CorruptionError, match=rf"{path.name}: the Raft log is corrupt at offset \d+"
+    ):
         regions(path, newest=False)
 
 
@@ -87,7 +89,7 @@ def test_a_torn_end_is_the_end_wherever_it_is_cut(tmp_path: Path) -> None:
         os.truncate(path, cut)
         assert regions(path) == [1, 2, 3, 4]
         if cut > file.places[-1]:
-            with pytest.raises(CorruptionError, match=f"damaged at offset {file.places[-1]}"):
+            with pytest.raises(CorruptionError, match=f"corrupt at offset {file.places[-1]}"):
                 regions(path, newest=False)
 
 
@@ -121,7 +123,7 @@ def test_a_broken_batch_before_sound_ones_is_damage(tmp_path: Path, version: int
             regions(file.path)
         kept = file.places.index(first)
         assert regions(file.path, point_in_time=True) == list(range(1, kept + 1))
-        with pytest.raises(CorruptionError, match=f"damaged at offset {first}"):
+        with pytest.raises(CorruptionError, match=f"corrupt at offset {first}"):
             regions(file.path, newest=False, point_in_time=True)
 
 
@@ -138,7 +140,9 @@ def test_a_damaged_header_never_hides_batches(tmp_path: Path, version: int) -> N
                 # The alignment is another: batches are found all the same.
                 assert regions(file.path) == [1, 2, 3, 4, 5]
             else:
-                with pytest.raises(CorruptionError, match=rf"{file.path.name}: damaged at"):
+                with pytest.raises(
+                    CorruptionError, match=rf"{file.path.name}: the Raft log is corrupt at"
+                ):
                     regions(file.path)
 
 
@@ -158,7 +162,7 @@ def test_a_new_file_without_its_header_is_empty(tmp_path: Path) -> None:
 def test_anything_else_for_a_header_is_damage(tmp_path: Path, left: bytes) -> None:
     path = tmp_path / "0000000000000004.raftlog"
     path.write_bytes(left)
-    with pytest.raises(CorruptionError, match=r"offset 0: it does not begin"):
+    with pytest.raises(CorruptionError, match=r"offset 0: the file does not start"):
         regions(path)
     assert regions(path, point_in_time=True) == []
 
@@ -168,7 +172,7 @@ def test_a_sound_batch_that_makes_no_sense_is_damage(tmp_path: Path) -> None:
     batch = Batch()
     batch.items.append(b"\x05\x07\x00")
     path = file.add(batch).write()
-    with pytest.raises(CorruptionError, match="fits its checksums makes no sense"):
+    with pytest.raises(CorruptionError, match="has valid checksums but cannot be parsed"):
         regions(path)
     assert regions(path, point_in_time=True) == [1, 2, 3, 4, 5]
 
@@ -200,7 +204,7 @@ def test_batches_across_windows_and_larger_ones_are_read(
         if place >= file.places[-1]:
             assert regions(path) == [1, 2, 3, 4]
         else:
-            with pytest.raises(CorruptionError, match="damaged at offset"):
+            with pytest.raises(CorruptionError, match="corrupt at offset"):
                 regions(path)
 
 
@@ -262,7 +266,7 @@ def test_endless_seeming_batches_end_the_search(
     monkeypatch.setattr(search, "_SPARE_WORK", 0)
     file = file_of(tmp_path)
     path = file.write(b"\xff" * 16 + seeming_batches(one_value))
-    with pytest.raises(CorruptionError, match="damaged"):
+    with pytest.raises(CorruptionError, match="corrupt"):
         regions(path)
 
 
@@ -283,7 +287,7 @@ def test_what_only_has_seeming_headers_is_left_of_an_earlier_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, items: str
 ) -> None:
     monkeypatch.setattr(search, "_SPARE_WORK", 0)
-    monkeypatch.setattr(search, "_LOOK", 0)
+    monkeypatch.setattr(search, "_CANDIDATE_COST", 0)
     file = file_of(tmp_path)
     path = file.write(b"\xff" * 16 + seeming_batches(lambda _: bytes.fromhex(items)))
     assert regions(path) == [1, 2, 3, 4, 5]

@@ -90,7 +90,7 @@ def test_settings_for_the_rocksdb(tmp_path: Path) -> None:
 def test_two_logs_are_told(tmp_path: Path) -> None:
     engine(tmp_path / "raft-engine")
     rocks(tmp_path / "raft")
-    with pytest.raises(SourceError, match="two raft logs"):
+    with pytest.raises(SourceError, match="two Raft logs"):
         find_raft_log(tmp_path)
 
 
@@ -103,7 +103,7 @@ def test_of_two_logs_the_one_that_is_being_copied_counts(tmp_path: Path, name: s
     found = find_raft_log(tmp_path)
     assert isinstance(found, RocksPlace if name == "raft" else EnginePlace)
     (tmp_path / "MIGRATING-RAFT").write_text(f"{OLD}/{name}")
-    with pytest.raises(SourceError, match="two raft logs"):
+    with pytest.raises(SourceError, match="two Raft logs"):
         find_raft_log(tmp_path)
 
 
@@ -114,7 +114,7 @@ def test_settings_that_cannot_be_read_are_told(tmp_path: Path, content: bytes) -
     if content.startswith(b"raft"):
         assert find_raft_log(tmp_path) == place
     else:
-        with pytest.raises(SourceError, match=r"last_tikv\.toml: damaged"):
+        with pytest.raises(SourceError, match=r"last_tikv\.toml: .* is not valid TOML"):
             find_raft_log(tmp_path)
 
 

@@ -64,7 +64,7 @@ def test_entries_before_all_others_replace_all() -> None:
 
 def test_a_hole_is_an_error_or_drops_what_is_before_it() -> None:
     made = table()
-    with pytest.raises(HoleError, match="region 7 go on at 21, and the last before them is 19"):
+    with pytest.raises(HoleError, match="Region 7 continue at 21, but the previous entry is 19"):
         made.append(21, 1, 9, hole_ok=False)
     assert held(made) == ALL
     made.append(21, 1, 9, hole_ok=True)

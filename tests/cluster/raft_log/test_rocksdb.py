@@ -67,7 +67,7 @@ def check(log: RaftLog, first: int) -> None:
         assert log.first_index(region_id) is None
         assert log.last_index(region_id) is None
         assert log.term_of(region_id, 10) is None
-        with pytest.raises(CorruptionError, match=rf"region {region_id}: .* holds none of it"):
+        with pytest.raises(CorruptionError, match=rf"Region {region_id}: .* holds no entries"):
             log.entries(region_id, 4, 5)
     assert log.raft_local_state(10) is None
     assert log.store_value(StoreKey.IDENT) == b"ident"
@@ -134,17 +134,21 @@ def test_a_missing_entry_is_told(tmp_path: Path) -> None:
     path = write(tmp_path / "raft", records(), [entry_key(700, 30)])
     with PinnedRaftRocks(locate(path), tmp_path) as pinned:
         found = pinned.read({}).entries(700, 25, 40)
-        with pytest.raises(CorruptionError, match="entry 30 of region 700 is missing"):
+        with pytest.raises(CorruptionError, match="entry 30 of Region 700 is missing"):
             list(found)
 
 
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        (entry_key(3, 20), entry(21, 5), "entry 20 of region 3 is damaged: it has index 21"),
-        (entry_key(3, 20), b"\xff", "entry 20 of region 3 is damaged"),
-        (state_key(3), b"\xff", "region 3: its raft state is damaged"),
-        (b"\x01\x02\x01", b"", "has a key 010201"),
+        (
+            entry_key(3, 20),
+            entry(21, 5),
+            "entry 20 of Region 3 is corrupt: the stored entry has index 21",
+        ),
+        (entry_key(3, 20), b"\xff", "entry 20 of Region 3 is corrupt"),
+        (state_key(3), b"\xff", "Region 3: the Raft state is corrupt"),
+        (b"\x01\x02\x01", b"", "has a malformed key 010201"),
     ],
 )
 def test_damaged_records_are_told(tmp_path: Path, key: bytes, value: bytes, message: str) -> None:

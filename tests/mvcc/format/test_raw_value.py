@@ -30,7 +30,7 @@ def test_a_value_is_taken_apart(stored: bytes, api_version: int, found: RawValue
     [(bytes(7), API_V1TTL), (b"", API_V2), (b"\x04", API_V2), (bytes(7) + b"\x01", API_V2)],
 )
 def test_a_value_of_another_version_is_damage(stored: bytes, api_version: int) -> None:
-    with pytest.raises(CorruptionError, match="does not end as those of API V"):
+    with pytest.raises(CorruptionError, match="does not end with the expiry or flags that API V"):
         parse_raw_value(stored, api_version)
 
 

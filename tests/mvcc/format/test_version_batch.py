@@ -125,5 +125,5 @@ def test_keys_give_their_timestamps_and_where_a_new_one_begins(
 
 @pytest.mark.parametrize("short", [b"", b"z", b"z" + bytes(16)])
 def test_a_key_without_room_for_a_timestamp_is_corruption(short: bytes) -> None:
-    with pytest.raises(CorruptionError, match="no versioned key"):
+    with pytest.raises(CorruptionError, match="not a versioned key"):
         VersionKeys.read(ByteStrings.of([short, versioned_key(b"k", 1)]), b"")

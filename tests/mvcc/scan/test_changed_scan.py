@@ -110,7 +110,7 @@ def test_what_differs_is_given_and_nothing_else(
     try:
         wanted = expected(store, chain)
     except KeyError:
-        with pytest.raises(NoBaseError, match="is older than the base has it"):
+        with pytest.raises(NoBaseError, match="is older in the store than in the base backup"):
             changed(ours, theirs, WRITES)
         return
     assert changed(ours, theirs, WRITES) == wanted
@@ -163,7 +163,7 @@ def test_a_chain_that_cannot_be_read_is_no_base() -> None:
             raise CorruptionError("a block is damaged")
 
     scan = ChangedRecords(iter(()), Damaged(), WRITES, KeySum())
-    with pytest.raises(NoBaseError, match="the base cannot be read: a block is damaged"):
+    with pytest.raises(NoBaseError, match="the base backup cannot be read: a block is damaged"):
         scan.take()
 
 

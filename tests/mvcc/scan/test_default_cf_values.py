@@ -93,7 +93,7 @@ def test_a_missing_value_is_corruption_that_names_its_key(
         tikv.write_record(b"k01234", 25, b"P\x18")
     with (
         Source(SourceOptions(tmp_path / "store")) as source,
-        pytest.raises(CorruptionError, match=r"6B30313233.*missing from the default family"),
+        pytest.raises(CorruptionError, match=r"6B30313233.*missing from the default column family"),
     ):
         scan(source, 15, 30)
     assert answers[-1] is False

@@ -137,7 +137,7 @@ def test_a_delete_hides_what_was_there(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("primary", "message"),
-    [(b"here", "its primary is locked too"), (b"elsewhere", "holds no trace of its primary")],
+    [(b"here", "its primary is locked too"), (b"elsewhere", "has no record of the primary key")],
 )
 def test_what_is_undecided_still_blocks(primary: bytes, message: str, tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:

@@ -199,7 +199,7 @@ def varint(number: int) -> bytes:
     [
         (b"X\x01", "unknown type"),
         (b"P\x80", "cut"),
-        (b"P\x01v\x09abc", "cut short"),
+        (b"P\x01v\x09abc", "truncated"),
         (b"P\x01RF\0", "cut"),
     ],
 )
@@ -223,7 +223,7 @@ def test_a_long_value_that_is_missing_is_corruption(tmp_path: Path) -> None:
         tikv.default_record(b"l", 9, b"v" * 300)
     with (
         Source(SourceOptions(tmp_path / "store")) as source,
-        pytest.raises(CorruptionError, match="missing from the default family"),
+        pytest.raises(CorruptionError, match="missing from the default column family"),
     ):
         scan(source, 0, 20)
 
@@ -256,7 +256,7 @@ def test_a_scan_that_finds_nothing_gives_signs_of_life(
             for i in range(10_000):
                 tikv.write_record(b"%06d" % i, 30, b"P\x09v\xc8" + b"v" * 200)
         tikv.flush()
-    monkeypatch.setattr(heartbeat, "_given", None)
+    monkeypatch.setattr(heartbeat, "_current", None)
     given = Heartbeats()
     heartbeat.adopt(given)
     with Source(SourceOptions(tmp_path / "store")) as source:

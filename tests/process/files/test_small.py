@@ -27,8 +27,11 @@ def bound_socket(path: Path) -> None:
 
 UNFIT: dict[str, tuple[Callable[[Path], None], str]] = {
     "a link to /dev/zero": (lambda path: path.symlink_to("/dev/zero"), "is a device"),
-    "a sparse file": (sparse, "has 3,221,225,472 bytes, where at most 1,048,576 are read"),
-    "a pipe": (os.mkfifo, "is a named pipe, where a regular file belongs"),
+    "a sparse file": (
+        sparse,
+        "has 3,221,225,472 bytes; the limit for this file is 1,048,576 bytes",
+    ),
+    "a pipe": (os.mkfifo, "is a named pipe, not a regular file"),
     "a directory": (lambda path: path.mkdir(), "is a directory"),
 }
 
@@ -104,6 +107,8 @@ def test_a_file_that_grows_is_read_to_the_limit_only(
         return bytes(length)
 
     monkeypatch.setattr(os, "read", endless)
-    with pytest.raises(UnfitFileError, match="has more bytes, where at most 5,000,000 are read"):
+    with pytest.raises(
+        UnfitFileError, match=r"has too many bytes; the limit .* is 5,000,000 bytes"
+    ):
         read_small(tmp_path / "x", 5_000_000)
     assert taken == 5_000_001
