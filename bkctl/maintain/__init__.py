@@ -1,1 +1,1 @@
-"""What one does with backups: verify, merge, copy; files on their way out of them."""
+"""Operate on existing backups: verify, compare, merge, copy and download them."""

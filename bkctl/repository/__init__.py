@@ -1,1 +1,1 @@
-"""A place full of backups: catalogue, chains, retention, prune, lock."""
+"""Manage a repository of backups: metadata, listing, backup chains, retention and locks."""

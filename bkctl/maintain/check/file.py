@@ -1,11 +1,11 @@
-"""Proves the files of a backup whole: by their hashes, or record by record.
+"""Verify the data files of a backup, by hash or record by record.
 
-    sha256   the file's bytes are those that backupmeta describes
-    deep     also: it is a sound SST file, its records are what a backup may hold, they count as
-             backupmeta says, and long values and the records that refer to them fit together
+    sha256   the file's SHA-256 matches backupmeta
+    deep     in addition, it is a valid SST file, its records are valid for a backup, their totals
+             match backupmeta, and write records and default CF values match each other
 
-A file of `write` and the one of `default` over the same range are checked as a pair. Everything is
-read once, in pieces, in memory that does not grow with the files.
+The write CF file and the default CF file of a range are checked together. Each file is read once,
+in chunks, with bounded memory.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from bkctl.storage.base import NotFoundError, RandomReader
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
 
 if TYPE_CHECKING:
-    # Imported where the deep level needs them: they bring numpy, and hashing alone does not.
+    # Imported only for the deep level, because they load NumPy, which hashing does not need.
     from bkctl.codec.cipher import Cipher
     from bkctl.mvcc.check.backup_entries import EntryChecker, References
     from bkctl.mvcc.entries.accounting import Accounting
@@ -39,11 +39,11 @@ _BATCH_RECORDS = 1024
 _BATCH_BYTES = 1 << 20
 
 Advance = Callable[[int, int], None]
-"""Called now and then with the records and bytes checked since the last call; raises to stop."""
+"""Called periodically with the records and bytes checked since the last call; raises to stop."""
 
 
 class Finding(Struct, frozen=True):
-    """One thing wrong with a backup; `offset` is None where none is known."""
+    """One problem found in a backup file; `offset` is None if the position is unknown."""
 
     file: str
     offset: int | None
@@ -55,13 +55,14 @@ class Finding(Struct, frozen=True):
 
 
 def pairs_of(files: Sequence[BackupFile], is_raw: bool) -> list[tuple[BackupFile, ...]]:
-    """Put together the files to be checked together, in key order."""
+    """Group the files that must be checked together, in key order."""
     ordered = sorted(files, key=lambda file: (file.start_key, file.end_key, file.cf, file.name))
     if is_raw:
         return [(file,) for file in ordered]
     pairs: dict[tuple[bytes, bytes, str], list[BackupFile]] = {}
     for file in ordered:
-        # A second file of one family over a range is damage of its own, and has no partner.
+        # A second file with the same column family and range is itself an error, and gets no
+        # partner.
         number = 0
         while any(other.cf == file.cf for other in pairs.get(_pair_key(file, number), [])):
             number += 1
@@ -75,7 +76,7 @@ def _pair_key(file: BackupFile, number: int) -> tuple[bytes, bytes, str]:
 
 
 class HashingReader(RandomReader):
-    """Passes reads on and hashes the file on the way; what was not read in order is read again."""
+    """A reader that hashes the file as it is read; parts read out of order are read again."""
 
     def __init__(self, reader: RandomReader) -> None:
         self._reader = reader
@@ -95,16 +96,16 @@ class HashingReader(RandomReader):
         return data
 
     def digest(self) -> bytes:
-        """The SHA-256 of the whole file."""
+        """Read the rest of the file and return its SHA-256."""
         while data := self.read_at(self._hashed, _CHUNK):
-            del data  # its memory is wanted for the next one
+            del data  # free the chunk before reading the next one
         return self._hash.digest()
 
 
 class PairCheck:
-    """Checks the files of one range; `run` returns what is wrong with them.
+    """Checks the files of one key range; `run` returns the problems found.
 
-    `checked_bytes` counts the bytes that were read as stored.
+    `checked_bytes` counts the stored bytes that were read.
     """
 
     def __init__(
@@ -129,21 +130,21 @@ class PairCheck:
         self.checked_bytes = 0
 
     def run(self) -> list[Finding]:
-        """Check all files; raises StorageError where one cannot be read, not where it is wrong."""
+        """Check all files and return the findings. Raise StorageError if a file cannot be read."""
         for file in self._files:
             self._check_file(file)
         if self._deep and not self._is_raw and len(self._references) == len(self._files):
             self._check_references()
         return self.findings
 
-    def _find(self, file: BackupFile, what: str) -> None:
+    def _add_finding(self, file: BackupFile, what: str) -> None:
         self.findings.append(Finding(file.name, None, what))
 
     def _check_file(self, file: BackupFile) -> None:
         try:
             reader = self._backup_dir.open_file(file.name)
         except NotFoundError:
-            self._find(file, "is missing")
+            self._add_finding(file, "is missing")
             return
         with reader:
             hashing = HashingReader(reader)
@@ -152,19 +153,19 @@ class PairCheck:
             else:
                 self._read_through(hashing)
             if not file.sha256:
-                self._find(file, "backupmeta has no SHA-256 of it")
+                self._add_finding(file, "backupmeta has no SHA-256 for this file")
             elif hashing.digest() != file.sha256:
-                self._find(file, "its SHA-256 is not the one in backupmeta")
+                self._add_finding(file, "the file's SHA-256 does not match backupmeta")
             self.checked_bytes += reader.size
 
     def _check_plain(self, file: BackupFile, reader: HashingReader) -> None:
         if file.cipher_iv and self._cipher is None:
-            self._find(file, "is encrypted, and cannot be checked without its key")
+            self._add_finding(file, "is encrypted, and cannot be checked without its key")
             return
         try:
             plain = plain_reader(reader, file, self._cipher)
         except CorruptionError as e:
-            self._find(file, str(e).removeprefix(f"{file.name}: "))
+            self._add_finding(file, str(e).removeprefix(f"{file.name}: "))
         else:
             self._check_records(file, plain)
 
@@ -175,7 +176,9 @@ class PairCheck:
     def _check_records(self, file: BackupFile, reader: RandomReader) -> None:
         checker = self._checker(file)
         if checker is None:
-            self._find(file, f"column family {file.cf!a} is none of a transactional backup")
+            self._add_finding(
+                file, f"column family {file.cf!a} is not valid in a transactional backup"
+            )
             return
         problems = DamageList(file.name)
         batches = _Batches(checker, problems, self._advance)
@@ -205,18 +208,21 @@ class PairCheck:
 
     def _check_counts(self, file: BackupFile, counted: Accounting) -> None:
         if counted.total_kvs != file.total_kvs:
-            self._find(
-                file, f"counts {counted.total_kvs} records, backupmeta says {file.total_kvs}"
+            self._add_finding(
+                file, f"contains {counted.total_kvs} records, backupmeta says {file.total_kvs}"
             )
         if counted.total_bytes != file.total_bytes:
-            self._find(
+            self._add_finding(
                 file,
-                f"counts {counted.total_bytes} plain bytes, backupmeta says {file.total_bytes}",
+                (
+                    f"contains {counted.total_bytes} uncompressed bytes, backupmeta says "
+                    f"{file.total_bytes}"
+                ),
             )
         # Some versions of br do not record the checksum of raw files.
         is_recorded = file.crc64xor or not self._is_raw
         if is_recorded and counted.crc64xor != file.crc64xor:
-            self._find(
+            self._add_finding(
                 file,
                 f"has crc64xor {counted.crc64xor:016x}, backupmeta says {file.crc64xor:016x}",
             )
@@ -237,7 +243,7 @@ class PairCheck:
 
 
 class _Batches:
-    """Gathers the records of several blocks into batches that are worth looking at as columns."""
+    """Combines the records of several blocks into batches large enough for vectorized checks."""
 
     def __init__(self, checker: EntryChecker, problems: DamageList, advance: Advance) -> None:
         self._checker, self._problems, self._advance = checker, problems, advance
@@ -248,7 +254,7 @@ class _Batches:
         self._offsets: list[int] = []
 
     def add(self, offset: int, keys: list[bytes], values: list[bytes]) -> None:
-        """Take the records of the block at `offset`."""
+        """Add the records of the block at `offset` to the current batch."""
         self._first_rows.append(len(self._keys))
         self._offsets.append(offset)
         self._keys += keys
@@ -258,7 +264,7 @@ class _Batches:
             self.flush()
 
     def flush(self) -> None:
-        """Check what is gathered."""
+        """Check the buffered records and start a new batch."""
         if not self._keys:
             return
         before = self._checker.accounting

@@ -1,6 +1,6 @@
-"""Proves a backup's description whole: backupmeta against the folder, the report and itself.
+"""Verify that backupmeta is consistent with itself, the report and the backup directory.
 
-What the files themselves hold is for `verify_file`; all here is seen without reading one.
+No data file is read here; `bkctl.maintain.check.file` checks their contents.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ _CHUNK = 4 << 20
 
 
 class Description(Struct, frozen=True):
-    """What a backup says of itself; `meta` and `report` are None where they cannot be read.
+    """A backup's metadata and the problems found in it; unreadable parts are None.
 
-    A backup of br has no report, and is whole without one. `stored` is `meta` as it is stored.
-    `statistics` are the objects with those of tables, which br writes. `extra_files` are in the
-    directory without being part of the backup, which is not an error.
+    Backups taken by br have no report, which is not an error. `stored` adds the hash and index
+    files to `meta`. `statistics` are the table statistics files that br writes. `extra_files` are
+    in the directory without being part of the backup, which is not an error either.
     """
 
     meta: BackupMeta | None
@@ -48,24 +48,22 @@ class Description(Struct, frozen=True):
 
 
 def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Description:
-    """Read a backup's description and compare it with all that bears witness to it.
+    """Read a backup's metadata and check it against the report and the directory listing.
 
-    With `schemas`, what is in objects of its own and only br needs is read, too: schemas, DDL jobs,
-    and statistics.
-
-    Raises UsageError where there is no complete backup, StorageError where the storage fails.
+    With `schemas`, also check the files that only br needs: schemas, DDL jobs and statistics. Raise
+    UsageError if the backup is missing or unfinished, and StorageError if the storage fails.
     """
     try:
         stored = backup_dir.load_meta()
     except CorruptionError as e:
-        finding = Finding(META_NAME, None, _told(e, backup_dir, META_NAME))
+        finding = Finding(META_NAME, None, _without_location(e, backup_dir, META_NAME))
         return Description(None, None, (finding,))
     findings: list[Finding] = []
     report: Report | None = None
     try:
         report = backup_dir.read_report()
     except CorruptionError as e:
-        findings.append(Finding(REPORT_NAME, None, _told(e, backup_dir, REPORT_NAME)))
+        findings.append(Finding(REPORT_NAME, None, _without_location(e, backup_dir, REPORT_NAME)))
     meta = stored.meta
     if what := stored.damage(report):
         findings.append(Finding(META_NAME, None, what))
@@ -82,7 +80,9 @@ def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Descri
             )
         except CorruptionError as e:
             if schemas and not damages:
-                damages.append(Finding(META_NAME, None, _told(e, backup_dir, META_NAME)))
+                damages.append(
+                    Finding(META_NAME, None, _without_location(e, backup_dir, META_NAME))
+                )
         findings += damages
         if schemas:
             findings += _check_objects(backup_dir, statistics)
@@ -93,13 +93,13 @@ def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Descri
     return Description(meta, report, tuple(findings), stored, statistics, extra_files)
 
 
-def _told(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:
-    """An error's text without the place, which the finding names."""
+def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:
+    """Return an error's message without the location prefix, which the finding supplies."""
     return str(error).removeprefix(f"{backup_dir.where}: ").removeprefix(f"{name}: ")
 
 
 def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:
-    """The figures of the run against those of its files."""
+    """Yield a finding for each value in the report that does not match backupmeta."""
     crc = 0
     for file in meta.files:
         crc ^= file.crc64xor
@@ -116,24 +116,26 @@ def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:
         ("size", report.size, sum(file.size for file in meta.files)),
         ("backup_size", report.size, meta.backup_size or report.size),
     )
-    for name, told, found in figures:
-        if told != found:
+    for name, reported, found in figures:
+        if reported != found:
             yield Finding(
-                META_NAME, None, f"{name} is {found} by backupmeta, {told} by {REPORT_NAME}"
+                META_NAME, None, f"{name} is {found} in backupmeta, but {reported} in {REPORT_NAME}"
             )
 
 
 def _check_ranges(meta: BackupMeta) -> Iterator[Finding]:
-    """Files keep to the backup's window and ranges, and those of one family do not overlap."""
+    """Yield findings for files that overlap, or are outside the backup's key or time range."""
     by_family: defaultdict[str, list[BackupFile]] = defaultdict(list)
     for file in meta.files:
         by_family[file.cf].append(file)
         if file.end_key and file.end_key <= file.start_key:
-            yield Finding(file.name, None, "its range ends before it begins")
-        elif meta.raw_ranges and not any(_covers(whole, file) for whole in meta.raw_ranges):
-            yield Finding(file.name, None, "its range lies outside those of the backup")
-        # An incremental's may begin at 0, as what its base did not cover is in it in full, or have
-        # whatever the base does not show.
+            yield Finding(file.name, None, "the file's key range ends before it starts")
+        elif meta.raw_ranges and not any(_covers(raw_range, file) for raw_range in meta.raw_ranges):
+            yield Finding(
+                file.name, None, "the file's key range is outside the key ranges of the backup"
+            )
+        # A file of an incremental backup may start earlier: it has full data for keys that the base
+        # did not cover, or all differences from the base.
         is_of_any_time = file.start_version in (0, ANY_TIME)
         starts_right = is_of_any_time or meta.start_version <= file.start_version
         if not meta.is_raw_kv and not (
@@ -142,23 +144,25 @@ def _check_ranges(meta: BackupMeta) -> Iterator[Finding]:
             yield Finding(
                 file.name,
                 None,
-                f"holds the versions ({file.start_version}, {file.end_version}], the backup those "
-                f"of ({meta.start_version}, {meta.end_version}]",
+                (
+                    f"the file's time range ({file.start_version}, {file.end_version}] is not within "
+                    f"the backup's time range ({meta.start_version}, {meta.end_version}]"
+                ),
             )
     for files in by_family.values():
         yield from _check_overlaps(files)
 
 
-def _covers(whole: RawRange, file: BackupFile) -> bool:
-    is_before_end = not whole.end_key or (file.end_key and file.end_key <= whole.end_key)
-    return whole.cf == file.cf and whole.start_key <= file.start_key and bool(is_before_end)
+def _covers(raw_range: RawRange, file: BackupFile) -> bool:
+    is_before_end = not raw_range.end_key or (file.end_key and file.end_key <= raw_range.end_key)
+    return raw_range.cf == file.cf and raw_range.start_key <= file.start_key and bool(is_before_end)
 
 
 def _check_overlaps(files: Iterable[BackupFile]) -> Iterator[Finding]:
     furthest: BackupFile | None = None
     for file in sorted(files, key=lambda file: (file.start_key, file.name)):
         if furthest is not None and not _ends_by(furthest, file.start_key):
-            yield Finding(file.name, None, f"its range overlaps that of {furthest.name}")
+            yield Finding(file.name, None, f"the file's key range overlaps that of {furthest.name}")
         if furthest is None or (furthest.end_key and not _ends_before(file, furthest.end_key)):
             furthest = file
 
@@ -180,10 +184,10 @@ def _check_objects(
         except NotFoundError:
             yield Finding(each.name, None, "is missing")
         except CorruptionError as e:
-            yield Finding(each.name, None, _told(e, backup_dir, each.name))
+            yield Finding(each.name, None, _without_location(e, backup_dir, each.name))
         else:
             if each.sha256 and digest != each.sha256:
-                yield Finding(each.name, None, "its SHA-256 is not the one in backupmeta")
+                yield Finding(each.name, None, "the file's SHA-256 does not match backupmeta")
 
 
 def _hash_object(backup_dir: BackupDir, entry: IndexObject | StatsObject) -> bytes:

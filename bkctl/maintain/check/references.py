@@ -1,8 +1,8 @@
-"""Finds which long values and which records that refer to them do not fit together.
+"""Find write records without a default CF value, and default CF values without a write record.
 
-Records of `write` and values of `default` are both in key order, one version a key, so the two
-files are merged as streams. Where a block of either cannot be read, the other's records there are
-passed over: what they lack may be in it, and the block is told as damage already.
+Both files are in key order with one version per key, so they are merged as streams. If a block of
+one file cannot be read, the other file's records in that range are skipped: their counterparts may
+be in the block, which has already been reported as corrupt.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ def unmatched_values(
     default_file: BackupFile | None,
     cipher: Cipher | None = None,
 ) -> Iterator[tuple[str, str]]:
-    """Yield (file, what is wrong) of the two files of a range, either of which may not exist.
+    """Yield (file name, problem) for mismatches between a range's write and default CF files.
 
-    At most `MAX_TOLD`, and then one that says so.
+    Either file may be None. After `MAX_TOLD` mismatches, yield one that says so and stop.
     """
     write_name = write_file.name if write_file else None
     default_name = default_file.name if default_file else None
@@ -54,10 +54,16 @@ def unmatched_values(
         differences = _differences(
             stream(write_file, long_value_keys), stream(default_file, lambda keys, values: keys)
         )
-        for told, (default_key, is_wanted) in enumerate(differences):
+        for count, (default_key, is_wanted) in enumerate(differences):
             file_name = (write_name if is_wanted else default_name) or ""
-            if told == MAX_TOLD:
-                yield file_name, f"more than {MAX_TOLD} values do not fit their records"
+            if count == MAX_TOLD:
+                yield (
+                    file_name,
+                    (
+                        f"more than {MAX_TOLD} default CF values and write records do not match; "
+                        "the rest are not listed"
+                    ),
+                )
                 return
             shown = _shown(default_key)
             if is_wanted:
@@ -65,17 +71,20 @@ def unmatched_values(
                 yield file_name, f"the value of {shown} is missing from {place}"
             else:
                 place = write_name or "the backup"
-                yield file_name, f"the value of {shown} is referred to by no record of {place}"
+                yield (
+                    file_name,
+                    f"the value of {shown} is not referenced by any write record in {place}",
+                )
 
 
 class _Gap(Struct, frozen=True):
-    """Keys that could not be read: after `after`, up to `up_to` (None: to the file's end)."""
+    """An unreadable key range `(after, up_to]`; `up_to` is None for the end of the file."""
 
     after: bytes
     up_to: bytes | None
 
     def may_hold(self, default_key: bytes) -> bool:
-        """Whether some version of the key could be in it."""
+        """Return whether any version of the key could be in this range."""
         user_key = default_key[:-TS_SIZE]
         begins = user_key + b"\xff" * TS_SIZE > self.after
         return begins and (self.up_to is None or user_key + bytes(TS_SIZE) <= self.up_to)
@@ -85,7 +94,7 @@ _Chunk = tuple[Sequence[bytes], _Gap | None]
 
 
 class _KeyStream:
-    """Keys one by one, and the gaps between the key that is next and the one before it."""
+    """A cursor over a file's keys that tracks unreadable gaps just before the current key."""
 
     def __init__(self, chunks: Iterator[_Chunk]) -> None:
         self._chunks = chunks
@@ -95,7 +104,7 @@ class _KeyStream:
         self.advance()
 
     def advance(self) -> None:
-        """Go on to the next key; `head` is None at the end."""
+        """Move to the next key; `head` is None at the end."""
         if self.head is not None:
             self._gaps = []
         self.head = next(self._keys, None)
@@ -110,7 +119,7 @@ class _KeyStream:
             self.head = next(self._keys, None)
 
     def may_have_lost(self, default_key: bytes) -> bool:
-        """Whether a key before `head` that did not come may be in a gap."""
+        """Return whether a missing key before `head` may be in an unreadable gap."""
         return any(gap.may_hold(default_key) for gap in self._gaps)
 
 

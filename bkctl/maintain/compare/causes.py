@@ -1,4 +1,4 @@
-"""Why a chain does not show of a key what its store does, as far as the two can tell."""
+"""Define the causes for which a key can differ between a backup chain and its store."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from enum import Enum
 
 
 class DifferenceCause(str, Enum):
-    """Why a key differs; from `changed_since` on: why it may do so without a fault of the chain.
+    """Why a key differs; the causes from `changed_since` on need not be a fault of the backups.
 
-    `gone` and `gone_uncommitted` have no trace in the store, so it depends on how far garbage
-    collection has come what they are: deleted since the backup, or one of those above.
+    For `gone` and `gone_uncommitted` the store has no trace of the key. The GC safe point decides
+    whether it was deleted after the backup, or differs for one of the earlier causes.
     """
 
     COLLECTED = "collected"
@@ -26,7 +26,7 @@ class DifferenceCause(str, Enum):
 
     @property
     def phrase(self) -> str:
-        """It in words, for a line about a key; empty where there is nothing to say."""
+        """A human-readable explanation of the cause, or "" if there is none."""
         return _PHRASES.get(self, "")
 
 
@@ -34,25 +34,25 @@ COLLECTED_PAST_END = {
     DifferenceCause.GONE: DifferenceCause.GONE_SINCE,
     DifferenceCause.GONE_UNCOMMITTED: DifferenceCause.GONE_SINCE,
 }
-"""What keys without a trace are where garbage collection has come past the backup's end."""
+"""The final cause for keys without a trace, if the GC safe point is after the backup's end."""
 COLLECTED_BEFORE_END = {
     DifferenceCause.GONE: DifferenceCause.COLLECTED,
     DifferenceCause.GONE_UNCOMMITTED: DifferenceCause.UNCOMMITTED,
 }
-"""What they are where it has not."""
+"""The final cause for such keys if the GC safe point has not passed the backup's end."""
 SINCE = (DifferenceCause.CHANGED_SINCE, DifferenceCause.GONE_SINCE, DifferenceCause.EXPIRED_SINCE)
 
 _PHRASES = {
     DifferenceCause.COLLECTED: (
-        "deleted, and the delete record was collected before a backup saw it"
+        "deleted, and the delete record was garbage-collected before a backup saw it"
     ),
     DifferenceCause.LATE: (
-        "came in with a timestamp older than the base (an import?), or was not applied yet "
-        "when the base was taken"
+        "written with a timestamp older than the base backup (possibly by an import), or not yet "
+        "applied when the base backup was taken"
     ),
-    DifferenceCause.MISSED: "committed in the time of the newest backup, which lacks it",
-    DifferenceCause.MINORITY: "a backup took its region from fewer than a majority of the voters",
+    DifferenceCause.MISSED: "committed in the time range of the newest backup, which omits it",
+    DifferenceCause.MINORITY: "a backup read its Region without a Raft quorum",
     DifferenceCause.UNCOMMITTED: (
-        "a backup took what the raft log had of it before it was committed"
+        "a backup included a Raft log entry for it that was not yet committed"
     ),
 }

@@ -1,9 +1,13 @@
-"""What the backups of a chain come to: of each key the newest record, as a stream like any other.
+"""Merge the backups of a chain into one stream with the newest record of each key.
 
-full        a1  b1  c1        long values: those that belong to the records that count
-next            b2      d2
-newest              c-
-together    a1  b2      d2    c is deleted
+    full        a1  b1  c1        default CF values are taken only for the newest records
+    next            b2      d2
+    newest              c-
+    merged      a1  b2      d2    c is deleted
+
+This deliberately duplicates the other chain readers. A verifier must not share its reader with the
+incremental backup that it checks: a bug in a shared reader would affect both in the same way, and
+go undetected.
 """
 
 from __future__ import annotations
@@ -23,7 +27,10 @@ _Newest = dict[bytes, tuple[int, bytes, bytes]]
 
 
 class ChainFeed(BackupFeed):
-    """The records of some backups, oldest first, put together; `suffix` as for Feed."""
+    """The merged records of several backups, which are passed oldest first.
+
+    `suffix` is the length of the timestamp at the end of each key.
+    """
 
     def __init__(
         self,
@@ -32,11 +39,11 @@ class ChainFeed(BackupFeed):
         suffix: int,
         shows: Callable[[bytes], bool],
     ) -> None:
-        """`shows` tells whether the value of a record that counts is there for a reader."""
+        """Merge the streams; `shows` returns whether a record's value is visible to a reader."""
         self._layers = [Feed(chunks, suffix) for chunks in records]
         self._long_layers = [Feed(chunks, TS_SIZE) for chunks in long_values]
         self._shows = shows
-        # What was read of the chain and not yet compared: the last user key of each piece, and it.
+        # Chunks that were read but not yet compared: each chunk's last user key, and its records.
         self._read: deque[tuple[bytes, _Newest]] = deque()
         super().__init__(self._merge(), suffix)
 
@@ -51,7 +58,7 @@ class ChainFeed(BackupFeed):
             yield keys, values
 
     def take(self, user_key: bytes) -> Chunk:
-        """What a reader sees of the keys up to `user_key` that are at hand."""
+        """Remove the buffered records up to `user_key`, and return the visible ones."""
         keys, values = super().take(user_key)
         shown = list(map(self._shows, values))
         if all(shown):
@@ -59,15 +66,15 @@ class ChainFeed(BackupFeed):
         return list(compress(keys, shown)), list(compress(values, shown))
 
     def newest(self, user_key: bytes) -> Record | None:
-        """The record that counts of a key, be it a delete; None if no backup has the key.
+        """Return a key's newest record, even if it is a delete, or None if no backup has the key.
 
-        Only of keys that were taken, and not forgotten.
+        The key must have been passed by `take`, and not yet by `forget`.
         """
         found = self._find(user_key)
         return None if found is None else (found[1], found[2])
 
     def forget(self, user_key: bytes) -> None:
-        """Let go of the keys up to `user_key`, as far as pieces end there."""
+        """Release the chunks that end at or before `user_key`."""
         while self._read and self._read[0][0] <= user_key:
             self._read.popleft()
 

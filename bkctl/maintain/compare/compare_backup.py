@@ -1,8 +1,8 @@
-"""Compares what a backup holds of a range with what a store shows of it now, record by record.
+"""Compare a key range of one backup with a store, record by record.
 
-Both sides are streams in key order, read a piece at a time and compared up to the key that both
-have reached. Records are equal if they mean the same: a store may have marked one since (a
-rollback that overlaps it, a fence behind it) without changing what a reader sees.
+Both sides are read in key order, in chunks, and compared up to the last key that both have reached.
+Records are equal if a reader sees the same data: the store may have added an overlapped-rollback
+flag or a GC fence to a record since the backup.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ if TYPE_CHECKING:
 
 
 class Comparison(Struct, frozen=True):
-    """How many keys differ, and the first of them; `findings` are of files that cannot be read.
+    """The number of differing keys in a range, and the first few of them.
 
-    Of a chain they are counted by their causes, in `causes` alone.
+    `findings` describe backup files that cannot be read. For a backup chain, differences are
+    counted only in `causes`.
     """
 
     total: int
@@ -64,9 +65,10 @@ def compare_segment(
     advance: Advance,
     cipher: Cipher | None = None,
 ) -> Comparison:
-    """Compare one segment; raises CorruptionError where the store is damaged, StorageError.
+    """Compare one key range of a backup with the store, and return the differences.
 
-    A damaged file of the backup ends the comparison of its segment and is a finding.
+    A corrupt backup file ends the comparison of the range and is returned as a finding. Raise
+    CorruptionError if the store is corrupt, or StorageError.
     """
     lower, upper = data_bounds(segment, snapshot)
     total = 0
@@ -85,7 +87,7 @@ def compare_segment(
             for user_key, what in differing_keys(backup, database, segment, snapshot, advance):
                 total += 1
                 if len(first) < SHOWN_DIFFERENCES:
-                    # Raw pairs are compared with their timestamps.
+                    # For RawKV data the compared key includes its timestamp.
                     key = user_key[:-TS_SIZE] if snapshot.has_versions else user_key
                     first.append(KeyDifference(raw_key_of(key, snapshot), what))
         except BackupDamagedError as e:
@@ -94,7 +96,7 @@ def compare_segment(
 
 
 def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, bytes]:
-    """The first data key of a segment, and the one behind it."""
+    """Return the inclusive lower and exclusive upper data key of a compared range."""
     bounds = EntryBounds(
         segment.start_key,
         segment.end_key,
@@ -106,7 +108,7 @@ def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, 
 
 
 def raw_key_of(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
-    """The raw user key of a data key without timestamp; itself where it is none."""
+    """Decode a data key without timestamp to a raw user key; return it unchanged if invalid."""
     if snapshot.has_plain_keys:
         return user_key[1:]
     try:
@@ -122,7 +124,7 @@ def differing_keys(
     snapshot: SnapshotSpec,
     advance: Advance,
 ) -> Found:
-    """Yield the user keys in which a store does not show what a backup has, in order."""
+    """Iterate over (user key, difference) for the keys where store and backup differ, in order."""
     lower, upper = data_bounds(segment, snapshot)
     if not snapshot.is_raw:
         store = StoreFeed(database, lower, upper, snapshot)
@@ -141,7 +143,7 @@ def _compare_raw(store: Feed, backup: BackupFeed, advance: Advance) -> Found:
 
 
 class _TxnComparison:
-    """Compares write records first, then the long values of the same keys."""
+    """Compares transactional data: first the write records, then their default CF values."""
 
     def __init__(self, store: StoreFeed, backup: BackupFeed, advance: Advance) -> None:
         self._store, self._backup = store, backup
@@ -175,7 +177,7 @@ class _TxnComparison:
             counted(self._store.long_values(bound)), self._backup.long_values(bound), TS_SIZE
         )
         for user_key, what in values:
-            # Where the records differ, so may their values: that is one difference.
+            # A key whose record and value both differ counts as one difference.
             found.setdefault(user_key, what)
         yield from sorted(found.items())
         self._advance(len(ours[0]), sum(map(len, chain(*ours))) + long_bytes)

@@ -1,4 +1,4 @@
-"""Compares what a whole chain shows at its end with what a store shows as of then."""
+"""Compare the data at the end of a backup chain with a store's data at the same timestamp."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 OpenBackup = Callable[[str], BackupDir]
-"""Gives the place of a backup by its name."""
+"""Returns a backup's directory, given its name."""
 
 
 def compare_chain(
@@ -48,29 +48,32 @@ def compare_chain(
     advance: Advance,
     cipher: Cipher | None = None,
 ) -> Comparison:
-    """Compare one segment of a chain; as for `compare_segment`, but counted by causes."""
+    """Compare one key range of a backup chain with the store, counting differences by cause.
+
+    Errors are handled as in `compare_segment`.
+    """
     bounds = data_bounds(segment, snapshot)
     layers = _Layers(chain, open_backup, bounds, cipher)
     feed = ChainFeed(
         layers.read(snapshot.family if snapshot.is_raw else WRITE),
         [] if snapshot.is_raw else layers.read(DEFAULT),
         0 if snapshot.has_plain_keys else TS_SIZE,
-        _shows_in(snapshot),
+        _visibility_test(snapshot),
     )
-    judge, tally = Judge(database, snapshot, chain, bounds[1]), DifferenceCounter()
+    judge, counter = Judge(database, snapshot, chain, bounds[1]), DifferenceCounter()
     findings: tuple[Finding, ...] = ()
     try:
         for user_key, what in differing_keys(feed, database, segment, snapshot, advance):
             found = KeyDifference(raw_key_of(user_key, snapshot), what)
             cause = judge.cause_of(user_key, found, feed.newest(user_key))
-            tally.add(replace(found, cause=cause))
+            counter.add(replace(found, cause=cause))
     except BackupDamagedError as e:
         findings = e.findings
-    return Comparison(0, (), findings, tally.counts())
+    return Comparison(0, (), findings, counter.counts())
 
 
-def _shows_in(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
-    """Whether a reader of the snapshot sees a record, by its value."""
+def _visibility_test(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
+    """Return a function that says whether a record's value is visible in the snapshot."""
     if not snapshot.is_raw:
         return lambda value: value[0] == PUT
     if snapshot.api_version == API_V1:
@@ -85,7 +88,7 @@ def _shows_in(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
 
 
 class _Layers:
-    """Reads what the backups of a chain have between two data keys, each file when it is due."""
+    """Reads a data key range from each backup of a chain, opening files only when needed."""
 
     def __init__(
         self,
@@ -98,7 +101,7 @@ class _Layers:
         self._chain = chain
 
     def read(self, family: str) -> list[Iterator[Chunk]]:
-        """The records of a family, backup by backup."""
+        """Return one iterator per backup over the records of a column family."""
         return [self._read(layer, family) for layer in self._chain.layers]
 
     def _read(self, layer: Layer, family: str) -> Iterator[Chunk]:
@@ -112,25 +115,26 @@ class _Layers:
             except BackupDamagedError as e:
                 if layer.backup == self._chain.newest:
                     raise
-                # Its own files are named without the backup, those of others with it.
+                # Prefix the files of base backups with the backup's name.
                 raise BackupDamagedError(
                     *(replace(each, file=f"{layer.backup}/{each.file}") for each in e.findings)
                 ) from None
 
 
-# Finds out why a chain and its store differ in a key, by what else the store has of it.
+# The cause of a difference follows from the commit timestamps of the key's versions:
 #
-# chain   store, up to the end   after it     cause
-# 10      -                      -            gone: deleted since, or before
-# 10      -                      30           changed since, and collected, if that may be
-# 10      20                     any          the chain lacks a commit
-# 20      10                     -            the chain has what the store never had
+# chain   store, up to the end   after the end   cause
+# 10      -                      -               gone: deleted before or after the backup
+# 10      -                      30              changed later, if GC may have removed version 10
+# 10      20                     any             the chain is missing a commit
+# 20      10                     -               the chain has a version that the store never had
 
 
 class Judge:
-    """Tells causes, of one key after the other; raises CorruptionError where the store is damaged.
+    """Determines why keys differ between a chain and a store; keys must be passed in order.
 
-    `upper` is the data key behind those that are compared.
+    `upper` is the exclusive upper data key of the compared range. Methods raise CorruptionError if
+    the store is corrupt.
     """
 
     def __init__(
@@ -143,11 +147,11 @@ class Judge:
     def cause_of(
         self, user_key: bytes, found: KeyDifference, record: Record | None
     ) -> DifferenceCause:
-        """Why a key differs, of which the chain has `record` as its newest."""
+        """Return the cause of a difference; `record` is the key's newest record in the chain."""
         if found.what == NOT_IN_STORE and self._has_expired(record):
             return DifferenceCause.EXPIRED_SINCE
         if self._snapshot.has_plain_keys:
-            return DifferenceCause.UNKNOWN  # nothing tells when such pairs were written
+            return DifferenceCause.UNKNOWN  # these key-value pairs have no timestamps
         known_ts = 0 if record is None else decode_ts(record[0][-TS_SIZE:])
         stored_ts, has_newer = self._newest_change(user_key)
         if stored_ts > known_ts:
@@ -177,9 +181,9 @@ class Judge:
         return any(doubt.is_of(cause, raw_key, commit_ts) for doubt in self._chain.doubts)
 
     def _newest_change(self, user_key: bytes) -> tuple[int, bool]:
-        """The commit of the newest put or delete up to the end, 0 for none; whether there is more.
+        """Return the store's newest commit of a key up to the end, and whether a later one exists.
 
-        That is any that came after the end.
+        Only puts and deletes count. The commit timestamp is 0 if there is none.
         """
         has_newer = False
         for commit_ts, value in self._histories.of(user_key):
@@ -198,16 +202,14 @@ class Judge:
         return record.write_type in (PUT, DELETE) and not is_collected
 
 
-# All versions that a store has of some keys, which are asked for in key order.
-#
-# Where many keys are asked for, the store is read once from one to the next; where few are, what
-# lies between them is not read.
+# Keys are looked up in key order. If they are close together, one scan continues from key to key;
+# if they are far apart, a new scan starts, so that the data between them is not read.
 
 _NOTHING = ByteStrings.of([]), ByteStrings.of([])
 
 
 class Histories:
-    """Reads the versions in one column family, up to the data key `upper`."""
+    """Reads all MVCC versions of keys from one column family, up to the data key `upper`."""
 
     def __init__(self, database: Database, family: str, upper: bytes) -> None:
         self._database, self._family, self._upper = database, family, upper
@@ -216,7 +218,7 @@ class Histories:
         self._has_ended = False
 
     def of(self, user_key: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield (timestamp, value) of a key, newest first; raises CorruptionError for damage."""
+        """Yield (timestamp, value) for a key, newest first. Raise CorruptionError on corruption."""
         row = self._seek(user_key)
         while True:
             if row == len(self._keys):
@@ -230,7 +232,7 @@ class Histories:
             row += 1
 
     def _seek(self, user_key: bytes) -> int:
-        """The row at which a key's versions begin, or would."""
+        """Return the row of the current batch at which the key's versions start, or would start."""
         is_near = self._scan is not None and (
             self._reaches(user_key) or not self._take() or self._reaches(user_key)
         )
@@ -246,7 +248,7 @@ class Histories:
         self._take()
 
     def _take(self) -> bool:
-        """Read on; False at the end, where what was read last stays at hand."""
+        """Read the next batch; at the end, return False and keep the last batch."""
         if self._scan is None or self._has_ended:
             return False
         read = self._scan.take()

@@ -1,8 +1,8 @@
-"""Plans how a backup is compared with stores: which keys, each with the view that counts for it.
+"""Plan the comparison of a backup with stores: the key ranges, and the store for each.
 
-Of several stores an election decides whose view that is, region by region, as for a backup of them
-(`bkctl.cluster`). Keys of which no view counts cannot be compared: that is told, and is no
-difference.
+With several stores, replica selection chooses the store for each Region, as it does for a backup
+(`bkctl.cluster`). Keys without a usable replica are reported as not compared, and do not count as
+differences.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 class Against(Struct, frozen=True):
     """The store to compare a backup with, and `others` of the same cluster.
 
-    With `load_regions`, the ranges that a backup of this store would take are compared too, where
-    the backup has no file; without, only what its files cover. With `chooses`, and of several
-    stores, the regions are those of the stores' own records, each compared where a backup of these
-    stores would read it; see `BackupRequest` for `allow_minority`. `safe_point` tells up to where
-    garbage collection has come, if that is known.
+    With `load_regions`, all ranges that a backup of the store would cover are compared, even if the
+    backup has no file for them; otherwise only the ranges of its files are. With `chooses`, or with
+    several stores, Regions come from the stores' own metadata, and each is compared with the
+    replica that a backup would read; see `BackupRequest` for `allow_minority`. `safe_point` returns
+    the GC safe point, if known.
     """
 
     source: SourceOptions
@@ -58,9 +58,9 @@ class Against(Struct, frozen=True):
 
 
 class Comparable(Struct, frozen=True):
-    """A segment of a backup, and the number of the store whose view it is to be compared with.
+    """A key range of a backup, and the index (`number`) of the store to compare it with.
 
-    Where none counts, `trouble` says why.
+    If no store has a usable replica, `trouble` says why.
     """
 
     segment: ComparedRange
@@ -70,15 +70,16 @@ class Comparable(Struct, frozen=True):
 
 
 def open_against(against: Against, meta: BackupMeta) -> Stores:
-    """The stores, pinned; raises what `open_stores` does, and CorruptionError for raft logs.
+    """Open snapshots of the stores to compare with. Errors from `open_stores` propagate.
 
-    A raft log that cannot be applied ends it unless there is a choice: then only its region is not
-    compared. Raises UsageError for pairs with timestamps of which the backup tells no end.
+    Raise CorruptionError if a Raft log cannot be applied, except with replica selection, which only
+    skips that Region. Raise UsageError if the data has timestamps but the backup has no end
+    timestamp.
     """
     if not meta.end_version and not has_plain_keys(meta.is_raw_kv, meta.api_version):
         raise UsageError(
-            "the backup does not say as of when its pairs are, as those of br do not; it can be "
-            "compared with no store"
+            "cannot compare this backup with a store: it has no backup timestamp (br does not "
+            "record one for RawKV backups). Run verify without --against"
         )
     stores = open_stores(
         (against.source, *against.others),
@@ -104,10 +105,10 @@ def plan_comparison(
     description: Description,
     chain: Chain | None = None,
 ) -> Iterator[Comparable]:
-    """The segments to compare, in key order for each family.
+    """Yield the key ranges to compare, in key order for each column family.
 
-    With the `chain` that the backup ends, all of that is compared as far as it is whole; else, and
-    beyond, only what the backup has of its own window.
+    If the backup's `chain` is passed, the entire chain is compared for the keys where it is intact.
+    For all other keys, only the backup's own time range is compared.
     """
     report = description.report
     plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
@@ -115,7 +116,7 @@ def plan_comparison(
         windows = list(_windows(backup_dir, meta, families[0]))
         planned = _planned(stores, against, windows, report, plain)
         if not meta.is_raw_kv or plain:
-            planned += _late_spans(report)
+            planned += _ranges_with_own_start_ts(report)
         snapshot = SnapshotSpec(
             meta.start_version,
             meta.end_version,
@@ -123,10 +124,10 @@ def plan_comparison(
             families[0],
             meta.api_version,
         )
-        segments = _outside(segments_of(planned, meta.files, families), chain)
-        parts = _alone(segments, snapshot, report)
+        segments = _outside_chain(segments_of(planned, meta.files, families), chain)
+        parts = _single_backup_segments(segments, snapshot, report)
         if chain is not None:
-            parts = itertools.chain(_together(chain, planned, families, snapshot), parts)
+            parts = itertools.chain(_chain_segments(chain, planned, families, snapshot), parts)
         for segment, own in parts:
             if stores.regions is None:
                 yield Comparable(segment, 0, own)
@@ -135,30 +136,32 @@ def plan_comparison(
                 yield Comparable(part, number, own, trouble)
 
 
-def _together(
+def _chain_segments(
     chain: Chain, planned: Iterable[_Keys], families: Sequence[str], snapshot: SnapshotSpec
 ) -> _Parts:
-    """What all backups of a chain have, each segment with what of the store to compare it with."""
+    """Yield the key ranges of the entire chain, each with the snapshot to compare it with."""
     decided = sorted(chain.decided_locks, key=_key_of)
     for segment in ChainPlan(chain, families).segments(KeyRange(*keys) for keys in planned):
         yield segment, replace(snapshot, start_ts=0, decided=_decided_in(segment, decided))
 
 
-def _alone(
+def _single_backup_segments(
     segments: Iterable[ComparedRange], snapshot: SnapshotSpec, report: Report | None
 ) -> _Parts:
-    """What to compare of a backup's own window, without its chain."""
+    """Yield the key ranges and snapshots for comparing a backup without its base backups."""
     covered = sorted((report and report.covered) or (), key=_first_key)
     decided = sorted((report and report.decided_locks) or (), key=_key_of)
     for segment in segments:
         start_ts = _start_of(segment, snapshot.start_ts, covered)
         if start_ts and snapshot.has_plain_keys:
-            continue  # unchanged pairs, which its base has, and no timestamp tells from others
+            continue  # without timestamps, unchanged data in the base cannot be told apart
         yield segment, replace(snapshot, start_ts=start_ts, decided=_decided_in(segment, decided))
 
 
-def _outside(segments: Iterable[ComparedRange], chain: Chain | None) -> Iterator[ComparedRange]:
-    """What of the segments a chain is not whole for."""
+def _outside_chain(
+    segments: Iterable[ComparedRange], chain: Chain | None
+) -> Iterator[ComparedRange]:
+    """Yield the parts of `segments` for which the chain is not intact."""
     for segment in segments:
         keys = KeyRange(segment.start_key, segment.end_key)
         if chain is None:
@@ -171,12 +174,12 @@ def _outside(segments: Iterable[ComparedRange], chain: Chain | None) -> Iterator
 def place_segment(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[ComparedRange, int, str]]:
-    """The parts of a segment, each with the number of the store to read it from, or why of none.
+    """Split a key range by store, yielding (range, store index, reason if it has no store).
 
-    The parts are the whole segment, in key order; neighbours of one store are one part.
+    The parts cover the entire range in key order. Adjacent parts of the same store are joined.
     """
     waiting: tuple[ComparedRange, int, str] | None = None
-    for (start_key, end_key), number, trouble in _pieces(segment, chosen, is_raw):
+    for (start_key, end_key), number, trouble in _split_by_region(segment, chosen, is_raw):
         part = replace(segment, start_key=start_key, end_key=end_key)
         if waiting is not None and waiting[1:] == (number, trouble):
             waiting = replace(waiting[0], end_key=end_key), number, trouble
@@ -188,10 +191,10 @@ def place_segment(
         yield waiting
 
 
-def _pieces(
+def _split_by_region(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[_Keys, int, str]]:
-    """The segment, cut where regions begin and end."""
+    """Yield (keys, store index, problem) for the key range, split at Region boundaries."""
     at = segment.start_key
     start, end = (
         key if is_raw or not key else encode(key) for key in (segment.start_key, segment.end_key)
@@ -199,30 +202,30 @@ def _pieces(
     for region in chosen.region_map.within(start, end):
         first = max(at, to_raw_key(region.start_key, is_raw))
         if first > at:
-            yield (at, first), 0, _why_none(chosen, at, first, is_raw)
+            yield (at, first), 0, _why_no_replica(chosen, at, first, is_raw)
         is_last = is_before_end(end, region.end_key) if end else not region.end_key
-        behind = segment.end_key if is_last else to_raw_key(region.end_key, is_raw)
+        range_end = segment.end_key if is_last else to_raw_key(region.end_key, is_raw)
         refusal = chosen.refused.get(region.id)
         trouble = "" if refusal is None else f"region {region.id}: {refusal.message}"
-        yield (first, behind), chosen.numbers.get(region.id, 0), trouble
-        if is_last or behind == segment.end_key:
+        yield (first, range_end), chosen.numbers.get(region.id, 0), trouble
+        if is_last or range_end == segment.end_key:
             return
-        at = behind
-    yield (at, segment.end_key), 0, _why_none(chosen, at, segment.end_key, is_raw)
+        at = range_end
+    yield (at, segment.end_key), 0, _why_no_replica(chosen, at, segment.end_key, is_raw)
 
 
-def _why_none(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is_raw: bool) -> str:
+def _why_no_replica(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is_raw: bool) -> str:
     for each in chosen.skipped:
         if each.keys is None:
             continue
-        first, behind = (to_raw_key(key, is_raw) for key in each.keys)
-        if is_before_end(start_key, behind) and is_before_end(first, end_key):
+        first, range_end = (to_raw_key(key, is_raw) for key in each.keys)
+        if is_before_end(start_key, range_end) and is_before_end(first, end_key):
             return f"region {each.region_id}: {each.reason}"
-    return "no available store has a region of them"
+    return "no available store has a Region for these keys"
 
 
 def trouble_of(part: Comparable) -> str:
-    """That a part cannot be compared, and why."""
+    """Return the message that a key range was not compared, with the reason."""
     keys = KeySet((KeyRange(part.segment.start_key, part.segment.end_key),))
     return f"keys {keys} were not compared: {part.trouble}"
 
@@ -234,7 +237,7 @@ def _planned(
     report: Report | None,
     is_raw: bool,
 ) -> list[_Keys]:
-    """The ranges, in raw user keys, that the backup was to cover; none without a region map."""
+    """Return the raw key ranges that the backup should cover; empty without a Region map."""
     if against.load_regions is None:
         return []
     covered = [
@@ -248,7 +251,7 @@ def _planned(
         covered = []
     else:
         if len(stores.sources) > 1 and store_id:
-            # Of one store's regions, as PD's map had them: what the report says is what there is.
+            # The backup has one store's Regions according to PD's map; only its report knows which.
             return covered
         region_map, store_id = stores.regions.region_map, None
     planned = covered
@@ -258,8 +261,8 @@ def _planned(
     return planned
 
 
-def _late_spans(report: Report | None) -> list[_Keys]:
-    """What of an incremental begins at a timestamp of its own, in raw user keys."""
+def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
+    """Return the raw key ranges of an incremental backup that have a different start timestamp."""
     if report is None or not report.start_ts:
         return []
     return [
@@ -270,10 +273,10 @@ def _late_spans(report: Report | None) -> list[_Keys]:
 
 
 def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
-    """The timestamp after which a backup has the commits of a segment; 0 for all of them."""
+    """Return the timestamp after which the backup has a range's commits; 0 for full data."""
     if segment.files:
         own = segment.files[0].start_version
-        # What its base did not show may be of any time; by itself it tells of its window.
+        # Differences from the base may have any timestamp; without the base, use the time range.
         return start_ts if own == ANY_TIME else own
     number = bisect_right(covered, segment.start_key, key=_first_key) - 1
     if number >= 0 and segment.start_key in KeySet((covered[number].keys,)):
@@ -296,7 +299,7 @@ def _first_key(covered: CoveredKeys) -> bytes:
 
 
 def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
-    """The column families that a backup is of; those that are read together, together."""
+    """Return the backup's column families, grouping those that are read together."""
     if not meta.is_raw_kv:
         return [(WRITE, DEFAULT)]
     named = {raw_range.cf for raw_range in meta.raw_ranges} | {file.cf for file in meta.files}
@@ -304,7 +307,7 @@ def _family_groups(meta: BackupMeta) -> list[tuple[str, ...]]:
 
 
 def _windows(backup_dir: BackupDir, meta: BackupMeta, family: str) -> list[_Keys]:
-    """The raw user keys that the backup was asked for; all keys where nobody wrote it down."""
+    """Return the raw key ranges requested for the backup, or all keys if they are not recorded."""
     if meta.raw_ranges:
         return [
             (raw_range.start_key, raw_range.end_key)

@@ -1,4 +1,4 @@
-"""Counts the keys in which a backup and a store differ, and keeps the first of them."""
+"""Count the keys that differ between a backup and a store, and keep the first few as examples."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SHOWN_DIFFERENCES = 10
 
 
 class KeyDifference(Struct, frozen=True):
-    """A raw user key that backup and store do not agree on; chains tell the cause."""
+    """A raw user key that differs between backup and store; `cause` is set only for chains."""
 
     raw_key: bytes
     what: str
@@ -27,7 +27,7 @@ class KeyDifference(Struct, frozen=True):
 
 
 class Count(Struct, frozen=True):
-    """How many keys differ for one cause, and the first of them."""
+    """The number of keys that differ for one cause, and the first few of them."""
 
     total: int
     first: tuple[KeyDifference, ...]
@@ -43,7 +43,7 @@ class DifferenceCounter:
         self._found: dict[DifferenceCause, tuple[int, list[KeyDifference]]] = {}
 
     def add(self, found: KeyDifference) -> None:
-        """Count one more; they come in key order."""
+        """Count a difference; differences must be added in key order."""
         cause = found.cause or DifferenceCause.UNKNOWN
         total, first = self._found.get(cause, (0, []))
         if len(first) < SHOWN_DIFFERENCES:
@@ -51,15 +51,15 @@ class DifferenceCounter:
         self._found[cause] = total + 1, first
 
     def counts(self) -> Counts:
-        """What was counted."""
+        """Return the total and the first differences for each cause."""
         return {cause: Count(total, tuple(first)) for cause, (total, first) in self._found.items()}
 
 
 class Since(Struct, frozen=True):
-    """Keys of which a store has no longer what they were at a backup's end.
+    """Counts of keys whose state at the backup's end is no longer available in the store.
 
-    `changed` have a newer version. `gone` are not there: they were deleted since, or before, and
-    nothing tells which. `expired` are raw pairs whose time to live is over.
+    `changed` keys have a newer version. `gone` keys are absent, and it is unknown whether they were
+    deleted before or after the backup. `expired` keys are RawKV keys whose TTL has ended.
     """
 
     changed: int = 0
@@ -71,11 +71,11 @@ class Since(Struct, frozen=True):
 
 
 class Differences(Struct, frozen=True):
-    """In how many keys a backup and a store differ, and the first of them in key order.
+    """The number of keys that differ between a backup and a store, and the first few of them.
 
-    `causes` counts them by cause where a chain was compared, and is None otherwise. What cannot be
-    told any more is in `since`, and no difference. `alone` says why an incremental backup was
-    compared without what it builds on.
+    `causes` counts them by cause if a chain was compared, and is None otherwise. `since` counts
+    keys that can no longer be compared, which are not differences. `alone` says why an incremental
+    backup was compared without its base backups.
     """
 
     total: int
@@ -85,7 +85,7 @@ class Differences(Struct, frozen=True):
     alone: str = ""
 
     def to_json_dict(self) -> dict[str, object]:
-        """Give the JSON object of `verify --json`."""
+        """Return the `differences` object of `verify --json`."""
         document: dict[str, object] = {
             "total": self.total,
             "first": [
@@ -103,7 +103,7 @@ class Differences(Struct, frozen=True):
 
 
 def add_up(alone: Iterable[Count]) -> Differences:
-    """All differences of what was compared without a chain."""
+    """Sum the differences of key ranges that were compared without a backup chain."""
     total, first = 0, list[KeyDifference]()
     for count in alone:
         total += count.total
@@ -114,10 +114,10 @@ def add_up(alone: Iterable[Count]) -> Differences:
 def add_up_chain(
     alone: Differences, counted: Sequence[Counts], is_collected: bool | None
 ) -> Differences:
-    """All differences of a chain, and of what it is not whole for, which was compared `alone`.
+    """Sum the differences of a chain and those of the ranges that were compared `alone`.
 
-    `is_collected` is whether garbage collection has come past the backup's end; None is that nobody
-    says. Then it shows by keys that have a newer version only.
+    `is_collected` says whether the GC safe point is after the backup's end. If it is None, this is
+    inferred from keys that only have a newer version.
     """
     if is_collected is None:
         is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)

@@ -1,4 +1,4 @@
-"""How records of a store and of a backup, both in key order, differ."""
+"""Find the differences between two sorted record streams, from a store and from a backup."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ NOT_IN_STORE = "missing in the store"
 NOT_EQUAL = "the value differs"
 
 Chunk = tuple[Sequence[bytes], Sequence[bytes]]
-"""Keys, and their values."""
+"""A batch of records, as parallel sequences of keys and values."""
 Found = Iterator[tuple[bytes, str]]
-"""User keys that differ, and how."""
+"""The user keys that differ, each with a description of the difference."""
 _Same = Callable[[bytes, bytes], bool]
 
 
 def is_equal(ours: Chunk, theirs: Chunk) -> bool:
-    """Whether two chunks hold the same records."""
+    """Return whether two chunks hold the same records."""
     # One side may have lists, the other tuples.
     return all(list(one) == list(other) for one, other in zip(ours, theirs, strict=True))
 
@@ -30,7 +30,7 @@ def _identical(one: bytes, other: bytes) -> bool:
 
 
 def is_same_record(one: bytes, other: bytes) -> bool:
-    """Whether two write records mean the same to a reader."""
+    """Return whether two write records have the same type, start timestamp and short value."""
     if one == other:
         return True
     try:
@@ -50,7 +50,7 @@ def merge_records(
     suffix: int,
     is_same: _Same = _identical,
 ) -> Found:
-    """Yield the user keys that the store (`ours`) and the backup do not have alike, in order."""
+    """Yield (user key, difference) in key order, for the store (`ours`) and backup (`theirs`)."""
     store, backup = _records(ours, suffix), _records(theirs, suffix)
     one, other = next(store, None), next(backup, None)
     while one is not None or other is not None:

@@ -1,4 +1,4 @@
-"""The records of a store and of a backup, in key order, read a piece at a time."""
+"""Stream the records of a store or a backup in key order, in chunks, for comparison."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _BATCH_BYTES = 1 << 20
 
 
 class BackupDamagedError(Exception):
-    """A file of the backup cannot be read: how is in `findings`."""
+    """A backup file cannot be read; `findings` has the details."""
 
     def __init__(self, *findings: Finding) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class BackupDamagedError(Exception):
 
 
 class Feed:
-    """Records of one side, in order; `suffix` bytes at the end of keys are their timestamp."""
+    """A buffered, sorted stream of records; the last `suffix` bytes of a key are its timestamp."""
 
     def __init__(self, chunks: Iterator[Chunk], suffix: int) -> None:
         self._chunks = chunks
@@ -49,7 +49,7 @@ class Feed:
         self._values: Sequence[bytes] = ()
 
     def fill(self) -> bool:
-        """Whether there are more records; reads on if need be."""
+        """Refill the buffer if it is empty, and return whether any records remain."""
         while not self._keys:
             chunk = next(self._chunks, None)
             if chunk is None:
@@ -58,19 +58,19 @@ class Feed:
         return True
 
     def last_user_key(self) -> bytes:
-        """The last user key of what is at hand."""
+        """Return the last user key in the buffer."""
         last = self._keys[-1]
         return last[: len(last) - self.suffix]
 
     def take(self, user_key: bytes) -> Chunk:
-        """What is at hand of the keys up to `user_key`."""
+        """Remove and return the buffered records up to and including `user_key`."""
         count = bisect_right(self._keys, user_key + b"\xff" * self.suffix)
         taken = self._keys[:count], self._values[:count]
         self._keys, self._values = self._keys[count:], self._values[count:]
         return taken
 
     def take_all(self, user_key: bytes) -> Iterator[Chunk]:
-        """All records of the keys up to `user_key`."""
+        """Yield all records up to and including `user_key`, refilling the buffer as needed."""
         while self.fill():
             taken = self.take(user_key)
             if not taken[0]:
@@ -79,7 +79,7 @@ class Feed:
 
 
 class BackupFeed(Feed):
-    """What a backup has of a range: raw pairs, or write records and long values on demand."""
+    """A backup's records in a key range: RawKV data, or write records and default CF values."""
 
     def __init__(
         self, records: Iterator[Chunk], suffix: int, long_values: Iterable[Chunk] = ()
@@ -88,15 +88,15 @@ class BackupFeed(Feed):
         self._long_values = Feed(iter(long_values), TS_SIZE)
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """The long values of keys up to `user_key`, all of which have been taken."""
+        """Iterate over the default CF values up to `user_key`, after their records were taken."""
         return self._long_values.take_all(user_key)
 
     def forget(self, user_key: bytes) -> None:
-        """Told that keys up to `user_key` have been compared."""
+        """Release state for the keys up to `user_key`, which have been compared."""
 
 
 class StoreFeed(Feed):
-    """The snapshot of a store: write records, and the values of `default` on demand."""
+    """A store snapshot's write records, with their default CF values read on demand."""
 
     def __init__(
         self, database: Database, lower: bytes, upper: bytes, snapshot: SnapshotSpec
@@ -114,7 +114,7 @@ class StoreFeed(Feed):
                 yield segment.keys.tolist(), segment.values.tolist()
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """The long values of keys up to `user_key`, all of which have been taken."""
+        """Yield the default CF values up to `user_key`, after their records were taken."""
         count = bisect_right(self._default_keys, user_key + b"\xff" * TS_SIZE)
         wanted, self._default_keys = self._default_keys[:count], self._default_keys[count:]
         for keys, values in self._scanner.long_values.fetch(ByteStrings.of(wanted)):
@@ -124,7 +124,7 @@ class StoreFeed(Feed):
 def raw_chunks(
     database: Database, snapshot: SnapshotSpec, lower: bytes, upper: bytes
 ) -> Iterator[Chunk]:
-    """The raw pairs that a store shows in `[lower, upper)`."""
+    """Yield chunks of the store's visible RawKV data in `[lower, upper)`."""
     layout = RawLayout(snapshot.api_version, snapshot.start_ts, snapshot.end_ts)
     scanner = RawScanner(database, snapshot.family, lower, upper, layout)
     while (batch := scanner.scan_batch()) is not None:
@@ -140,7 +140,7 @@ def file_chunks(
     opened: contextlib.ExitStack,
     cipher: Cipher | None,
 ) -> Iterator[Chunk]:
-    """A file's records in `[lower, upper)`; opens it when the first is asked for."""
+    """Yield chunks of a backup file's records in `[lower, upper)`, opening it on first use."""
     if file.cipher_iv and cipher is None:
         what = "is encrypted, and cannot be compared without its key"
         raise BackupDamagedError(Finding(file.name, None, what))
@@ -172,6 +172,6 @@ def file_chunks(
 
 
 def bound_of(feeds: Iterable[Feed]) -> bytes | None:
-    """The last user key that all of them have reached; None where all are at their end."""
+    """Return the last user key that all unfinished feeds have buffered; None if all are done."""
     reached = [feed.last_user_key() for feed in feeds if feed.fill()]
     return min(reached, default=None)

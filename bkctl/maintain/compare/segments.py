@@ -1,4 +1,4 @@
-"""What is compared with a store: key ranges, each with the backup's files that cover it."""
+"""Split a backup into the key ranges to compare with a store, each with its backup files."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ _KeyBounds = tuple[bytes, bytes]
 
 
 class Layer(Struct, frozen=True):
-    """What one backup of a chain has of a segment: its files of each family do not overlap."""
+    """One backup's files for a key range; files of the same column family do not overlap."""
 
     backup: str
     files: tuple[BackupFile, ...]
 
 
 class Doubt(Struct, frozen=True):
-    """That a backup may lack commits of some keys after `start_ts`, up to `end_ts`, or have others.
+    """Keys for which a backup may have missing or extra commits in `(start_ts, end_ts]`.
 
-    `cause` says which: `MINORITY` or `UNCOMMITTED`.
+    `cause` is `MINORITY` for missing commits, and `UNCOMMITTED` for extra ones.
     """
 
     cause: DifferenceCause
@@ -36,7 +36,7 @@ class Doubt(Struct, frozen=True):
     end_ts: int
 
     def is_of(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
-        """Whether it may be the cause of what is wrong with a commit."""
+        """Return whether this entry applies to `cause`, the key and the commit timestamp."""
         return (
             cause is self.cause
             and self.start_ts < commit_ts <= self.end_ts
@@ -45,11 +45,11 @@ class Doubt(Struct, frozen=True):
 
 
 class ChainPart(Struct, frozen=True):
-    """What a chain has of a segment, and what tells why it differs.
+    """A backup chain's files for a key range, and the facts needed to explain differences.
 
-    `layers` are those that count, oldest first. The `newest` backup has the commits after `since`.
-    `may_be_collected` is whether garbage collection may have come past the chain's end, `seen_at`
-    when the store was read, in unix seconds.
+    `layers` are the relevant backups, oldest first. The `newest` backup has the commits after
+    `since`. `may_be_collected` says whether the GC safe point may be after the chain's end.
+    `seen_at` is when the store was read, in Unix seconds.
     """
 
     layers: tuple[Layer, ...]
@@ -61,9 +61,9 @@ class ChainPart(Struct, frozen=True):
 
 
 class ComparedRange(Struct, frozen=True):
-    """Raw user keys `[start_key, end_key)` to compare, and the backup's files that cover them.
+    """Raw user keys `[start_key, end_key)` to compare, and the backup files that cover them.
 
-    With `chain`, all that the backup builds on counts with it, and `files` are those of all.
+    With `chain`, the base backups are compared too, and `files` includes their files.
     """
 
     start_key: bytes
@@ -73,10 +73,10 @@ class ComparedRange(Struct, frozen=True):
 
 
 class SnapshotSpec(Struct, frozen=True):
-    """What of a store to compare with: the backup's TSOs, in raw mode a column family as well.
+    """The store data to compare with: the backup's time range and, for RawKV, a column family.
 
-    `api_version` tells how raw pairs are laid out. Locks in it that the backup had `decided` count
-    as what they came to.
+    `api_version` determines the RawKV encoding. Transaction locks that the backup resolved
+    (`decided`) are treated as committed or rolled back in the same way.
     """
 
     start_ts: int
@@ -88,21 +88,21 @@ class SnapshotSpec(Struct, frozen=True):
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are."""
+        """Whether keys are stored unencoded and without timestamps."""
         return has_plain_keys(self.is_raw, self.api_version)
 
     @property
     def has_versions(self) -> bool:
-        """Whether they are raw pairs that have timestamps."""
+        """Whether the data is RawKV data with timestamps."""
         return self.is_raw and not self.has_plain_keys
 
 
 def segments_of(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
-    """Cut the ranges that are planned or that files cover, all raw user keys, into segments.
+    """Split the planned ranges and the files' ranges at all their boundaries, in key order.
 
-    Within a segment nothing begins or ends; each has at most one file of a family. In key order.
+    Keys are raw user keys. Each resulting range has at most one file per column family.
     """
     covered = (file.keys for file in files if file.cf in families)
     spans = [*planned, *((keys.start_key, keys.end_key) for keys in covered)]

@@ -1,8 +1,8 @@
-"""Copies one backup: its files as they are stored, each hashed as it comes, backupmeta last.
+"""Copy one backup byte for byte, hashing each file as it is read and writing backupmeta last.
 
-The folder in the target is claimed for this very backup first, by the hash of its description. A
-copy that was cut off is taken up by the next one: what is there at its size and hash stays. Until
-the last step it is no backup, and afterwards it is the same as the source's, byte for byte.
+The target directory is first reserved for this backup by the hash of its backupmeta. An interrupted
+copy is resumed by the next one, which keeps files with the right size and hash. The copy is not a
+usable backup until the last step.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SETTING = "copy_of"
 
 
 class WantedFile(Struct, frozen=True):
-    """A file to be copied, `size` bytes as far as known; of what has no `sha256` none is known."""
+    """A file to copy; `size` is 0 and `sha256` is empty if unknown."""
 
     name: str
     size: int = 0
@@ -42,8 +42,10 @@ class WantedFile(Struct, frozen=True):
 
 
 class Means(Struct, frozen=True):
-    """What copying takes: `folder` for temporary files, who is asked for bytes (`take`), who is
-    told of each file that is there (`tell`), and whether to go on (`is_cancelled`).
+    """The resources and callbacks of a copy.
+
+    `folder` holds temporary files. `take` applies the rate limit before bytes are read, `tell`
+    receives the size of each finished file, and `is_cancelled` says whether to stop.
     """
 
     folder: Path
@@ -53,13 +55,13 @@ class Means(Struct, frozen=True):
 
 
 class BackupCopy:
-    """One backup on its way from `own`, in the source, to `theirs`, in the storage `target`.
+    """Copies one backup from the source directory `own` to `theirs` in the storage `target`.
 
-    `kept` counts the files that an earlier copy had brought.
+    `kept` counts the files that an earlier run had already copied.
     """
 
     def __init__(self, own: BackupDir, theirs: BackupDir, target: Storage, means: Means) -> None:
-        self._own, self._theirs, self._target, self._means = own, theirs, target, means
+        self._source_dir, self._target_dir, self._target, self._means = own, theirs, target, means
         self._staging = means.folder
         self._sizes: dict[str, int] = {}
         self._findings: list[Finding] = []
@@ -67,55 +69,56 @@ class BackupCopy:
         self.kept = 0
 
     def run(self, check: Callable[[], None]) -> tuple[Finding, ...]:
-        """Copy it and publish it; if anything is wrong with it, say what, and publish nothing.
+        """Copy and finalize the backup; if problems are found, return them without finalizing.
 
-        `check` is called right before it is published, to raise if this run may not. Raises
-        UsageError where the folder is another run's, StorageError, CancelledError.
+        `check` is called just before finalizing and raises if the run may not continue. Raise
+        UsageError if the target directory belongs to another run, StorageError or CancelledError.
         """
-        description = check_description(self._own, schemas=True)
+        description = check_description(self._source_dir, schemas=True)
         stored = description.stored
         findings = tuple(_relevant(description))
         if findings or stored is None:
             return findings
-        claim = self._own.read_claim()
-        self._begin(claim, stored.sha256)
-        self._sizes = {info.name: info.size for info in self._theirs.list_files()}
-        self._staging = self._target.staging_dir(self._theirs.name) or self._means.folder
-        side_by_side(self._bring, enumerate(_files_of(description)))
+        claim = self._source_dir.read_claim()
+        self._claim_or_resume(claim, stored.sha256)
+        self._sizes = {info.name: info.size for info in self._target_dir.list_files()}
+        self._staging = self._target.staging_dir(self._target_dir.name) or self._means.folder
+        side_by_side(self._copy_if_needed, enumerate(_files_of(description)))
         if self._findings:
             return tuple(self._findings)
-        self._bring_notes()
-        if _is_of_a_run(claim):
-            self._target.write(self._theirs.object_name(LOCK_NAME), claim)
-        with self._own.open_file(META_NAME) as reader:
+        self._copy_report_and_tags()
+        if _identifies_run(claim):
+            self._target.write(self._target_dir.object_name(LOCK_NAME), claim)
+        with self._source_dir.open_file(META_NAME) as reader:
             meta = reader.read_at(0, reader.size)
         if hashlib.sha256(meta).digest() != stored.sha256:
-            return (Finding(META_NAME, None, "has changed while the backup was copied"),)
-        self._theirs.publish_copy(meta, check)
+            return (Finding(META_NAME, None, "the file changed while the backup was being copied"),)
+        self._target_dir.publish_copy(meta, check)
         return ()
 
-    def _begin(self, claim: bytes | None, sha256: bytes) -> None:
-        """Take the name, or take up what an earlier copy of this very backup left."""
-        found = self._theirs.read_claim()
+    def _claim_or_resume(self, claim: bytes | None, sha256: bytes) -> None:
+        """Reserve the target directory, or resume an earlier copy of the same backup."""
+        found = self._target_dir.read_claim()
         if found is not None and (parse_claim(found) or Claim()).is_deleted:
-            # Whoever did that is dead, as the lock is ours.
-            self._theirs.delete()
+            # The deleting run is no longer alive, because this run holds the repository lock.
+            self._target_dir.delete()
             found = None
         if found is None:
             settings = {"settings": {_SETTING: sha256.hex()}}
             info = this_process("copy", time.time()).identity() | settings
-            self._theirs.claim(json.dumps(info).encode())
-        elif _copied(found) != sha256.hex() and not (found == claim and _is_of_a_run(claim)):
+            self._target_dir.claim(json.dumps(info).encode())
+        elif _copied(found) != sha256.hex() and not (found == claim and _identifies_run(claim)):
             raise UsageError(
-                f"{self._theirs.where} is unfinished, and no copy of this one; remove it with "
-                f"bkctl delete {self._theirs.name}, or copy to another place"
+                f"{self._target_dir.where} is unfinished, and is not a copy of the source backup; "
+                f"remove it with bkctl delete {self._target_dir.name}, or copy to another "
+                "repository"
             )
 
-    def _bring(self, numbered: tuple[int, WantedFile]) -> None:
+    def _copy_if_needed(self, numbered: tuple[int, WantedFile]) -> None:
         number, file = numbered
         if self._findings:
             return
-        if self._is_there(file):
+        if self._is_already_copied(file):
             with self._counting:
                 self.kept += 1
         elif what := self.copy_file(file, self._staging / f"{number:08d}"):
@@ -123,55 +126,57 @@ class BackupCopy:
             return
         self._means.tell(file.size)
 
-    def _bring_notes(self) -> None:
-        """The report, and what the backup is marked with; neither need be there."""
+    def _copy_report_and_tags(self) -> None:
+        """Copy report.json and tags.json, or remove them from the target if the source has none."""
         for name in (REPORT_NAME, TAGS_NAME):
             try:
-                self._own.open_file(name).close()
+                self._source_dir.open_file(name).close()
             except NotFoundError:
-                self._target.delete(self._theirs.object_name(name))
+                self._target.delete(self._target_dir.object_name(name))
                 continue
             self.copy_file(WantedFile(name), self._staging / name)
 
-    def _is_there(self, file: WantedFile) -> bool:
-        """Whether an earlier copy has brought it, whole."""
-        size = self._sizes.get(self._theirs.object_name(file.name))
+    def _is_already_copied(self, file: WantedFile) -> bool:
+        """Return whether the target already has the file with the right size and hash."""
+        size = self._sizes.get(self._target_dir.object_name(file.name))
         if size is None or not file.sha256 or size != (file.size or size):
             return False
         digest = hashlib.sha256()
-        with self._theirs.open_file(file.name) as reader:
-            for _ in self._pieces(reader, digest):
+        with self._target_dir.open_file(file.name) as reader:
+            for _ in self._read_chunks(reader, digest):
                 pass
         return digest.digest() == file.sha256
 
     def copy_file(self, file: WantedFile, path: Path) -> str:
-        """Copy a file by way of `path`, and compare it; what is wrong with it, or nothing."""
+        """Copy and verify a file via the temporary `path`; return the problem, or "" on success."""
         try:
-            with self._own.open_file(file.name) as reader:
+            with self._source_dir.open_file(file.name) as reader:
                 digest, size = hashlib.sha256(), reader.size
                 with open(path, "wb", opener=_private) as local:
-                    for data in self._pieces(reader, digest, self._means.take):
+                    for data in self._read_chunks(reader, digest, self._means.take):
                         local.write(data)
         except NotFoundError:
             return "is missing"
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written ({reason_of(e)}){advice_on(e)}, "
-                "or give another --work-dir"
+                f"{e.filename or path}: cannot be written ({reason_of(e)}){advice_on(e)}, or "
+                "specify a different --work-dir"
             ) from None
         if file.size and size != file.size:
             return f"has {size} bytes, backupmeta says {file.size}"
         if file.sha256 and digest.digest() != file.sha256:
-            return "its SHA-256 is not the one in backupmeta"
-        self._target.save_file(self._theirs.object_name(file.name), path)
+            return "the file's SHA-256 does not match backupmeta"
+        self._target.save_file(self._target_dir.object_name(file.name), path)
         return ""
 
-    def _pieces(
+    def _read_chunks(
         self, reader: RandomReader, digest: Any, take: Callable[[int], None] = lambda nbytes: None
     ) -> Iterator[bytes]:
         for offset in range(0, reader.size, _CHUNK):
             if self._means.is_cancelled():
-                raise CancelledError(0, "what was copied is kept for the next copy")
+                raise CancelledError(
+                    0, "the files copied so far are kept; run the copy again to resume"
+                )
             take(min(_CHUNK, reader.size - offset))
             data = reader.read_at(offset, _CHUNK)
             digest.update(data)
@@ -179,7 +184,7 @@ class BackupCopy:
 
 
 def _relevant(description: Description) -> Iterator[Finding]:
-    """What is wrong with a backup but for files that are none of its: those stay behind."""
+    """Yield the findings about the backup's own files; other files are not copied."""
     meta, stored = description.meta, description.stored
     if meta is None or stored is None:
         yield from description.findings
@@ -190,7 +195,7 @@ def _relevant(description: Description) -> Iterator[Finding]:
 
 
 def _files_of(description: Description) -> Iterator[WantedFile]:
-    """All that backupmeta names."""
+    """Yield every file that backupmeta refers to: data, statistics and index files."""
     meta, stored = description.meta, description.stored
     assert meta is not None
     assert stored is not None
@@ -206,12 +211,12 @@ def _files_of(description: Description) -> Iterator[WantedFile]:
 
 
 def _copied(claim: bytes) -> object:
-    """Which description a folder is claimed for, if by a copy."""
+    """Return the backupmeta hash that a copy recorded in backup.lock, or None."""
     return settings_in(claim).get(_SETTING)
 
 
-def _is_of_a_run(claim: bytes | None) -> TypeGuard[bytes]:
-    """Whether a claim tells who made it: that of br is the same for all backups."""
+def _identifies_run(claim: bytes | None) -> TypeGuard[bytes]:
+    """Return whether backup.lock identifies a run; br writes the same text for all backups."""
     return claim is not None and parse_claim(claim) != Claim()
 
 

@@ -1,10 +1,10 @@
-"""Copies backups into another repository, each with all it builds on, verified on the way.
+"""Copy backups with their backup chains to another repository, verifying each file.
 
-1. plan   which backups, oldest first, and what the target has of them already
-2. lock   the target: nothing else writes there meanwhile; the source is only read
-3. copy   backup by backup (`copy.backup`), so that whatever ends it, what is there is whole
+    1. plan   select the backups, oldest first, and find those that the target already has
+    2. lock   lock the target against other writers; the source is only read
+    3. copy   copy one backup at a time, so that an interruption leaves valid chains
 
-Files go as they are stored: those that are encrypted need no key, unless br encrypted backupmeta.
+Files are copied as stored, so encrypted files need no key unless br encrypted backupmeta too.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _FOLDER = "bkctl-copy-"
 
 
 class CopyState(str, Enum):
-    """What became of a backup; `planned` is for what a dry run would copy."""
+    """The outcome of copying one backup; a dry run reports `planned`."""
 
     COPIED = "copied"
     PRESENT = "present"
@@ -45,10 +45,10 @@ class CopyState(str, Enum):
 
 
 class Copied(Struct, frozen=True):
-    """What became of one backup, of so many files and bytes.
+    """The result of copying one backup, with its number of files and its size in bytes.
 
-    `kept` of its files an earlier copy had brought. `why` tells what kept it from being copied, if
-    that is no damage of its own, which is in `findings`.
+    `kept` counts files that an earlier run had copied. `findings` describe corruption of the
+    backup, and `why` is any other reason why it was not copied.
     """
 
     name: str
@@ -61,12 +61,12 @@ class Copied(Struct, frozen=True):
 
     @property
     def is_there(self) -> bool:
-        """Whether the target has it, or would."""
+        """Whether the target has the backup, or would have it if this were not a dry run."""
         return self.state not in (CopyState.DAMAGED, CopyState.LEFT_OUT)
 
 
 class CopyResult(Struct, frozen=True):
-    """What became of all backups, in the order of the copy."""
+    """The results for all backups, in the order in which they were copied."""
 
     backups: tuple[Copied, ...]
     seconds: float
@@ -74,17 +74,22 @@ class CopyResult(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing was damaged or left out."""
+        """Whether no backup was corrupt or skipped."""
         return all(backup.is_there for backup in self.backups)
 
 
 def plan_copy(request: CopyRequest) -> CopyResult:
-    """Find out what a copy would do; errors as for `copy`."""
-    begun = time.monotonic()
+    """Return the result of a dry run, without copying anything. Raise as `copy` does."""
+    started_at = time.monotonic()
     with open_storage(request.source) as source, open_storage(request.target) as target:
         plan = make_copy_plan(request, source, target)
-    told = [_known(plan, each) or _told(each, CopyState.PLANNED) for each in plan.backups]
-    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3), plan.warnings)
+    results = [
+        _existing_result(plan, each) or _make_result(each, CopyState.PLANNED)
+        for each in plan.backups
+    ]
+    return CopyResult(
+        (*results, *_left_out(plan)), round(time.monotonic() - started_at, 3), plan.warnings
+    )
 
 
 def copy(
@@ -93,25 +98,28 @@ def copy(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> CopyResult:
-    """Copy what the target lacks; damage is in the result, and all other backups are there then.
+    """Copy the backups that the target does not have, and return the result for each.
 
-    Raises UsageError where there are no such backups, or others of their names in the target;
-    RepositoryLockedError where another run writes there, StorageError where a repository fails,
-    CancelledError. `notify` is told what concerns the lock.
+    A corrupt backup is reported in the result and does not stop the others. `notify` receives
+    messages about the repository lock. Raise UsageError if a backup does not exist or the target
+    has a different one of that name, RepositoryLockedError if another run writes to the target,
+    StorageError or CancelledError.
     """
-    begun = time.monotonic()
+    started_at = time.monotonic()
     with open_storage(request.source) as source, open_storage(request.target) as target:
-        make_copy_plan(request, source, target)  # or the lock would make a mistyped target
+        make_copy_plan(request, source, target)  # validate first: locking creates the target
         with repository_lock(
             target, "copy", notify=notify, wait=request.wait_lock, is_cancelled=is_cancelled
         ) as lock:
             plan = make_copy_plan(request, source, target)
-            copying = _Copying(request, source, target, lock)
-            told = copying.run(plan, advance, is_cancelled)
-    return CopyResult((*told, *_left_out(plan)), round(time.monotonic() - begun, 3), plan.warnings)
+            copying = _Copier(request, source, target, lock)
+            results = copying.run(plan, advance, is_cancelled)
+    return CopyResult(
+        (*results, *_left_out(plan)), round(time.monotonic() - started_at, 3), plan.warnings
+    )
 
 
-class _Copying:
+class _Copier:
     """Copies the backups of a plan one after the other."""
 
     def __init__(
@@ -124,7 +132,7 @@ class _Copying:
         self, plan: CopyPlan, advance: Advance, is_cancelled: Callable[[], bool]
     ) -> list[Copied]:
         self._bases = dict(plan.bases)
-        count = _Count(plan, advance)
+        count = _ProgressCounter(plan, advance)
         done: dict[str, Copied] = {}
         with PrivateFolder(_FOLDER, self._request.work_dir) as folder:
             rate = self._request.rate_limit
@@ -132,14 +140,16 @@ class _Copying:
             take = bucket.take if bucket else lambda nbytes: None
             means = Means(folder, take, count.add, is_cancelled)
             for backup in plan.backups:
-                done[backup.name] = _known(plan, backup) or self._copy(backup, means, done)
+                done[backup.name] = _existing_result(plan, backup) or self._copy(
+                    backup, means, done
+                )
         return list(done.values())
 
     def _copy(self, backup: BackupSummary, means: Means, done: Mapping[str, Copied]) -> Copied:
         base = done.get(self._bases.get(backup.name, ""))
         if base is not None and not base.is_there:
-            why = f"builds on {base.name}, which is not there"
-            return _told(backup, CopyState.LEFT_OUT, why=why)
+            why = f"depends on {base.name}, which was not copied"
+            return _make_result(backup, CopyState.LEFT_OUT, why=why)
         own, theirs = open_backup(self._source, backup.name), BackupDir(self._target, backup.name)
         if backup.state is BackupState.LOG:
             log = LogCopy(self._source, own, self._target, theirs, means)
@@ -155,14 +165,16 @@ class _Copying:
             if not is_gone:
                 raise
         if is_gone:
-            # As a prune there does not wait for us, and the others are still wanted.
-            return _told(backup, CopyState.LEFT_OUT, why="was deleted before it was copied")
+            # A prune of the source does not wait for this copy; continue with the other backups.
+            return _make_result(
+                backup, CopyState.LEFT_OUT, why="the backup was deleted before it was copied"
+            )
         state = CopyState.DAMAGED if findings else CopyState.COPIED
-        return _told(backup, state, kept=each.kept, findings=findings)
+        return _make_result(backup, state, kept=each.kept, findings=findings)
 
 
-class _Count:
-    """Counts files from several threads, and tells `advance` of each."""
+class _ProgressCounter:
+    """Counts copied files from several threads and reports progress to `advance`."""
 
     def __init__(self, plan: CopyPlan, advance: Advance) -> None:
         self._advance = advance
@@ -179,14 +191,16 @@ class _Count:
             self._advance(FetchProgress(self._files, total[0], self._size, total[1]))
 
 
-def _known(plan: CopyPlan, backup: BackupSummary) -> Copied | None:
-    """What is to be told of a backup that the target has; None for others."""
+def _existing_result(plan: CopyPlan, backup: BackupSummary) -> Copied | None:
+    """Return the result for a backup that is already in the target, otherwise None."""
     if why := plan.damaged.get(backup.name):
-        return _told(backup, CopyState.LEFT_OUT, why=f"{why}; remove it there with bkctl delete")
-    return _told(backup, CopyState.PRESENT) if backup.name in plan.present else None
+        return _make_result(
+            backup, CopyState.LEFT_OUT, why=f"{why}; remove it from the target with bkctl delete"
+        )
+    return _make_result(backup, CopyState.PRESENT) if backup.name in plan.present else None
 
 
-def _told(
+def _make_result(
     backup: BackupSummary,
     state: CopyState,
     kept: int = 0,

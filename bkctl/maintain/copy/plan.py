@@ -1,4 +1,4 @@
-"""Plans a copy: which backups, none before what it builds on, and which the target has already."""
+"""Plan a copy: select the backups, base backups first, and find those the target already has."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _CHUNK = 1 << 20
 
 
 class CopyRequest(Struct, frozen=True):
-    """What to copy: the backups `names`, each with all it builds on, by default all there are.
+    """The settings of a copy of the backups `names` (default: all) and their backup chains.
 
-    With `store_id`, all or the newest are those of that store. `rate_limit` bounds the bytes a
-    second that are read from `source`. For `wait_lock` seconds it waits for other runs that write
-    to `target`. Temporary files are made in `work_dir`, or beside what they become.
+    `store_id` limits "all" and `latest` to one store. `rate_limit` is in bytes per second read from
+    `source`. `wait_lock` is the seconds to wait for the target's repository lock. Temporary files
+    are created in `work_dir`, or next to their destination.
     """
 
     source: StorageSpec
@@ -39,17 +39,22 @@ class CopyRequest(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.source == self.target:
-            raise UsageError(f"{self.source}: is source and target; give another target")
+            raise UsageError(
+                f"{self.source}: cannot copy a repository to itself; specify a different target"
+            )
         if self.target.scheme == "noop":
-            raise UsageError("noop:// keeps nothing; to read backups through, use bkctl verify")
+            raise UsageError(
+                "cannot copy to noop://, which discards all data; to test reading the "
+                "backups, use bkctl verify"
+            )
 
 
 class CopyPlan(Struct, frozen=True):
-    """The backups to copy, in order; `present` names those that the target has already.
+    """The backups to copy, in order; `present` names those that the target already has.
 
-    `bases` are the names of backups that build on one, with that one's. `left_out` are those of a
-    whole repository that cannot be copied, and why; `damaged` tells what is wrong with copies that
-    the target has, which somebody has to remove.
+    `bases` pairs each incremental backup's name with that of its base. `left_out` lists backups
+    that cannot be copied, with the reason. `damaged` describes corrupt copies in the target, which
+    the user must remove.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -61,26 +66,29 @@ class CopyPlan(Struct, frozen=True):
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
-        """What is to be copied."""
-        there = self.present | self.damaged.keys()
-        return tuple(backup for backup in self.backups if backup.name not in there)
+        """The backups that the target does not have yet."""
+        in_target = self.present | self.damaged.keys()
+        return tuple(backup for backup in self.backups if backup.name not in in_target)
 
 
 def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> CopyPlan:
-    """Find out what a copy has to do, without reading a data file.
+    """Return the plan for a copy, without reading any data file.
 
-    Raises UsageError for backups that are not there or not finished, and where the target has
-    others of their names; StorageError where a repository fails.
+    Raise UsageError if a backup is missing or unfinished, or if the target has a different backup
+    of the same name. Raise StorageError if a repository fails.
     """
     if target.stat(META_NAME) is not None:
-        raise UsageError(f"{target.url}: is a single backup and no repository; give another place")
+        raise UsageError(
+            f"{target.url}: cannot copy to this URL: it is a single backup, not a repository; "
+            "specify a different target"
+        )
     catalog = read_catalog(source)
     left_out: tuple[tuple[str, str], ...] = ()
     if request.names:
         chosen = tuple(_named(catalog, request))
     else:
         chosen, left_out = _all(catalog, request)
-    is_there = side_by_side(lambda backup: _is_there(source, target, backup.name), chosen)
+    is_there = side_by_side(lambda backup: _is_in_target(source, target, backup.name), chosen)
     # A log backup grows, so its copy is never finished.
     present = [
         backup
@@ -95,7 +103,10 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         frozenset(each.name for each in present) - lacking.keys(),
         known,
         left_out,
-        {name: f"its copy is damaged: {each.remark}" for name, each in lacking.items()},
+        {
+            name: f"the copy in the target is corrupt: {each.remark}"
+            for name, each in lacking.items()
+        },
         _latest_warnings(catalog, request),
     )
 
@@ -108,7 +119,7 @@ def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
 
 
 def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:
-    """The backups that are named and all they build on."""
+    """Return the requested backups and their base backups, oldest first."""
     wanted: set[str] = set()
     for name in request.names:
         store_id = request.store_id if name == LATEST else None
@@ -122,7 +133,7 @@ def _named(catalog: Catalog, request: CopyRequest) -> Iterator[BackupSummary]:
 def _all(
     catalog: Catalog, request: CopyRequest
 ) -> tuple[tuple[BackupSummary, ...], tuple[tuple[str, str], ...]]:
-    """All finished backups that have what they build on, and the others with the reason."""
+    """Return the finished backups that can be copied, and (name, reason) for the others."""
     if request.store_id is not None:
         catalog = catalog.of_store(request.store_id)
     finished = [
@@ -132,9 +143,11 @@ def _all(
     ]
     if not finished:
         whose = "" if request.store_id is None else f" of store {request.store_id} alone"
-        raise UsageError(f"{catalog.url}: holds no complete backup{whose}; check the URL")
+        raise UsageError(
+            f"{catalog.url}: the repository has no complete backup{whose}; check the URL"
+        )
     left_out = {
-        each.name: "what it builds on is missing"
+        each.name: "its base backup is missing"
         for each in finished
         if catalog.chains.is_orphan(each)
     } | {each.name: each.remark for each in finished if each.state is BackupState.ENCRYPTED}
@@ -142,22 +155,22 @@ def _all(
     return chosen, tuple(sorted(left_out.items()))
 
 
-def _is_there(source: Storage, target: Storage, name: str) -> bool:
-    """Whether the target has this very backup; UsageError where it has another of that name."""
+def _is_in_target(source: Storage, target: Storage, name: str) -> bool:
+    """Return whether the target has this backup; raise UsageError if it has a different one."""
     theirs = BackupDir(target, name)
-    there = _digest(theirs)
-    if there is None or (ours := _digest(open_backup(source, name))) is None:
-        return False  # ours was deleted just now, which the copy tells
-    if there != ours:
+    target_hash = _digest(theirs)
+    if target_hash is None or (source_hash := _digest(open_backup(source, name))) is None:
+        return False  # not copied yet, or just deleted from the source, which the copy reports
+    if target_hash != source_hash:
         raise UsageError(
-            f"{theirs.where} is another one than that of {source.url}; delete it, or copy to "
-            "another place"
+            f"{theirs.where} differs from the backup of the same name in {source.url}; delete it "
+            "from the target, or copy to another repository"
         )
     return True
 
 
 def _digest(backup_dir: BackupDir) -> bytes | None:
-    """The SHA-256 of a backup's description; None where there is none."""
+    """Return the SHA-256 of a backup's backupmeta, or None if it does not exist."""
     digest = hashlib.sha256()
     try:
         with backup_dir.open_file(META_NAME) as reader:

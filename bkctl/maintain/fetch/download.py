@@ -1,12 +1,12 @@
-"""Brings a backup's files to where a new store is made: linked, copied or fetched, and verified.
+"""Fetch and verify a backup's files into the directory where a new store is built.
 
-    linked     a hard link, where backup and target share a file system; it costs nothing
-    kept       a hard link to what an earlier restore brought (`maintain.at_hand`)
-    fetched    a copy of what lies elsewhere, or may not be linked
-    rewritten  the part of a file that lies in the window of keys asked for
+    linked     hard-linked, if the backup and the target are on the same file system
+    kept       hard-linked to a file from an earlier restore (see `local_files`)
+    fetched    copied, because the file is remote or must not be linked
+    rewritten  reduced to the requested key range
 
-The backup's own files are only read. Several files are on their way at a time, each in pieces, so
-memory does not grow with files nor with their number.
+The backup's files are only read. Several files are fetched concurrently, each in chunks, so memory
+use does not grow with their size or number.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ _QUEUED_PER_JOB = 2
 
 
 class PlannedFile(Struct, frozen=True):
-    """A file to restore into `family`; `object_name` is the storage's name for it.
+    """A file to restore into the column family `family`; `object_name` is its storage name.
 
-    `window` is the data keys `[lower, upper)` to take from it, `part` the same as raw user keys,
-    None for all of it. `shown_name` (backup and file) is for messages.
+    `window` is the range of data keys `[lower, upper)` to take from it, and `part` the same range
+    in raw user keys; both are None for the entire file. `shown_name` names it in messages.
     """
 
     number: int
@@ -66,19 +66,19 @@ class PlannedFile(Struct, frozen=True):
 
     @property
     def keys(self) -> KeyRange:
-        """The raw user keys to take from it."""
+        """The range of raw user keys to take from the file."""
         return self.part or self.file.keys
 
 
 def plan_parts(
     backup_dir: BackupDir, file: BackupFile, wanted: KeySet, number: int, *, is_raw: bool
 ) -> list[PlannedFile]:
-    """What of a file holds `wanted` keys, numbered from `number` on; nothing where it has none."""
-    whole = file.keys
+    """Return a PlannedFile for each `wanted` key range in `file`, numbered from `number`."""
+    file_keys = file.keys
     parts: list[PlannedFile] = []
-    for keys in wanted.within(whole).ranges:
+    for keys in wanted.within(file_keys).ranges:
         window = None
-        if keys != whole:
+        if keys != file_keys:
             bounds = EntryBounds(keys.start_key, keys.end_key, 0, MAX_TS, is_raw)
             window = (bounds.lower(), bounds.upper())
         parts.append(
@@ -96,7 +96,7 @@ def plan_parts(
 
 
 class How(str, Enum):
-    """How a file came."""
+    """The method by which a file was fetched."""
 
     LINKED = "linked"
     KEPT = "kept"
@@ -105,7 +105,7 @@ class How(str, Enum):
 
 
 class ReadyFile(Struct, frozen=True):
-    """A file that is there; `path` is None if it holds nothing to restore, or is damaged."""
+    """The result of fetching a file; `path` is None if it is corrupt or has no wanted keys."""
 
     planned: PlannedFile
     how: How
@@ -114,11 +114,11 @@ class ReadyFile(Struct, frozen=True):
 
 
 class FileFetcher:
-    """Fetches files of `storage` into the directory `staging`, unless they are `at_hand`.
+    """Fetches backup files into the directory `staging`, reusing local copies in `at_hand`.
 
-    `local_root` is the storage's directory, if it is one; `verify` compares every file's SHA-256.
-    Encrypted files come decrypted by `cipher`. Of the storage's files no more bytes a second are
-    read than `rate` (None: as many as come), for which `take` is asked.
+    `local_root` is the storage's directory if the storage is local. `verify` checks each file's
+    SHA-256, and `cipher` decrypts encrypted files. `take` is called before each read to enforce
+    `rate`, the limit in bytes per second (None: unlimited).
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class FileFetcher:
         self._cipher = cipher
         self._at_hand = at_hand
         self._take = take
-        # No more at once than is let through in a moment, lest it comes in bursts.
+        # Use small chunks at low rates, to avoid bursts.
         self._chunk = _CHUNK if rate is None else max(_MIN_CHUNK, min(_CHUNK, rate // 8))
         self._storage = storage
         self._local_root = local_root
@@ -146,7 +146,10 @@ class FileFetcher:
         self._stopping = threading.Event()
 
     def fetch_all(self, files: Sequence[PlannedFile], jobs: int) -> Iterator[ReadyFile]:
-        """Fetch files, `jobs` at a time; damage is in the results. Raises StorageError."""
+        """Fetch `jobs` files at a time and yield the results in order.
+
+        Corruption is reported in the results. Raise StorageError if the storage fails.
+        """
         threads = Threads(jobs, thread_name_prefix="fetch")
         pending: deque[Future[ReadyFile]] = deque()
         try:
@@ -165,7 +168,7 @@ class FileFetcher:
         """Fetch one file, and verify it."""
         path = self._staging / f"{planned.number:08d}.sst"
         try:
-            how = self._bring(planned, path)
+            how = self._link_or_copy(planned, path)
             if planned.window is None:
                 return ReadyFile(planned, how, path)
             part = path.with_suffix(".part")
@@ -188,7 +191,7 @@ class FileFetcher:
         (self._staging / f"{planned.number:08d}.sst").unlink(missing_ok=True)
         return ReadyFile(planned, How.FETCHED, None, Finding(planned.shown_name, None, what))
 
-    def _bring(self, planned: PlannedFile, path: Path) -> How:
+    def _link_or_copy(self, planned: PlannedFile, path: Path) -> How:
         """Link or copy a file, and compare its size and hash with what backupmeta says."""
         file = planned.file
         if not file.cipher_iv and self._link(planned.object_name, path):
@@ -204,7 +207,7 @@ class FileFetcher:
         return How.FETCHED
 
     def _take_kept(self, at_hand: FilesAtHand, file: BackupFile, path: Path) -> bool:
-        """Take what an earlier restore brought, if it is this very file."""
+        """Link a local file from an earlier restore if it matches; return whether one did."""
         if at_hand.take(file.sha256, path):
             if self._hash_file(path, self._decrypting(file)) == file.sha256:
                 return True
@@ -225,28 +228,31 @@ class FileFetcher:
             if self._verify:
                 _check_hash(file, digest)
             return
-        begun = self._at_hand.begin(file.sha256, planned.number)
-        is_continued = begun.exists() and begun.stat().st_size > 0
-        digest = self._copy(reader, begun, file)
+        partial_path = self._at_hand.begin(file.sha256, planned.number)
+        is_continued = partial_path.exists() and partial_path.stat().st_size > 0
+        digest = self._copy(reader, partial_path, file)
         if is_continued and digest != file.sha256:
-            begun.unlink()
-            digest = self._copy(reader, begun, file)
+            partial_path.unlink()
+            digest = self._copy(reader, partial_path, file)
         if self._verify and digest != file.sha256:
-            begun.unlink()
+            partial_path.unlink()
             _check_hash(file, digest)
-        self._at_hand.finish(file.sha256, begun)
+        self._at_hand.finish(file.sha256, partial_path)
         if not self._at_hand.take(file.sha256, path):
-            raise StorageError(f"{begun.parent}: {planned.shown_name} was fetched, and is gone")
+            raise StorageError(
+                f"{partial_path.parent}: the downloaded copy of {planned.shown_name} has "
+                "disappeared; check whether another process removes files from this directory"
+            )
 
     def _link(self, object_name: str, path: Path) -> bool:
-        """Make `path` a hard link to the object; False where that cannot be, or had better not."""
+        """Hard-link the object to `path`; return False if that is impossible or unsafe."""
         if self._local_root is None:
             return False
         folder, _, _ = object_name.rpartition("/")
-        return self._is_plain(folder) and _link_file(self._local_root / object_name, path)
+        return self._has_no_symlinks(folder) and _link_file(self._local_root / object_name, path)
 
-    def _is_plain(self, folder: str) -> bool:
-        """Whether no symbolic link leads to a folder: through such, the storage refuses to go."""
+    def _has_no_symlinks(self, folder: str) -> bool:
+        """Return whether a directory's path has no symbolic links, which the storage rejects."""
         if folder not in self._plain_folders:
             root = os.path.realpath(self._local_root or "")
             real = os.path.realpath(os.path.join(root, folder))
@@ -259,7 +265,7 @@ class FileFetcher:
         stored: Callable[[bytes], bytes],
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> bytes:
-        """The SHA-256 of a file as the storage has it, which `stored` makes of what is here."""
+        """Return a local file's SHA-256 as stored in the backup; `stored` re-encrypts the bytes."""
         digest = hashlib.sha256()
         with path.open("rb", buffering=0) as file:
             while data := file.read(self._chunk):
@@ -272,34 +278,37 @@ class FileFetcher:
         if not file.cipher_iv:
             return lambda data: data
         if self._cipher is None:
-            raise UsageError(f"{file.name} is encrypted, and there is no key")
+            raise UsageError(
+                f"{file.name} is encrypted, and no key was specified; use --crypter.method "
+                "and --crypter.key-file"
+            )
         try:
             return self._cipher.at(file.cipher_iv, 0).update
         except ValueError as e:
-            raise CorruptionError(f"is encrypted with {e}, which backupmeta says") from None
+            raise CorruptionError(f"cannot be decrypted: backupmeta records {e}") from None
 
     def _copy(self, reader: RandomReader, path: Path, file: BackupFile) -> bytes:
-        """Copy what `path` lacks of a file; give the SHA-256 of all of it, as the storage has it.
+        """Append the missing part of a file to `path`, and return the SHA-256 of the stored file.
 
-        Of a file that is copied from its beginning it is not taken where none is verified.
+        If verification is off and the copy starts at the beginning, the hash is not computed.
         """
         digest = hashlib.sha256()
         # In counter mode, the same step encrypts and decrypts.
-        turn = self._decrypting(file)
+        crypt = self._decrypting(file)
         with open(path, "ab+", buffering=0, opener=_private) as target:
             target.seek(0)
-            begun = 0
+            resume_offset = 0
             while data := target.read(_CHUNK):
                 self._check_stopping()
-                digest.update(turn(data))
-                begun += len(data)
-            for offset in range(begun, reader.size, self._chunk):
+                digest.update(crypt(data))
+                resume_offset += len(data)
+            for offset in range(resume_offset, reader.size, self._chunk):
                 self._check_stopping()
                 self._take(min(self._chunk, reader.size - offset))
                 data = reader.read_at(offset, self._chunk)
-                if self._verify or begun:
+                if self._verify or resume_offset:
                     digest.update(data)
-                _write_all(target.fileno(), turn(data))
+                _write_all(target.fileno(), crypt(data))
         return digest.digest()
 
     def _check_stopping(self) -> None:
@@ -318,15 +327,15 @@ def _check_size(file: BackupFile, size: int) -> None:
 
 def _check_hash(file: BackupFile, digest: bytes) -> None:
     if file.sha256 and digest != file.sha256:
-        raise CorruptionError("its SHA-256 is not the one in backupmeta")
+        raise CorruptionError("the file's SHA-256 does not match backupmeta")
 
 
 def _link_file(source: Path, path: Path) -> bool:
-    """Make `path` a hard link to a regular file; False where that cannot be, or had better not."""
-    # RocksDB opens files it takes in for writing (to sync them), so those must be writable.
+    """Hard-link a regular file to `path`; return False if that is impossible or unsafe."""
+    # RocksDB opens ingested files for writing in order to sync them, so they must be writable.
     if not os.access(source, os.W_OK):
         return False
-    # A link has the file's own mode, which is the backup's.
+    # A hard link shares the backup file's permissions, which may not let the group read it.
     if lets_group_read() and not source.stat().st_mode & stat.S_IRGRP:
         return False
     try:

@@ -1,11 +1,11 @@
-"""Files of backups that this machine has already, known by the SHA-256 that backupmeta gives them.
+"""Reuse backup files that are already on this machine, identified by their SHA-256.
 
-    FETCHED/SHA256.sst          fetched by a restore to the same place that did not come to its end
-    FETCHED/SHA256.NUMBER.new   on its way to there, as far as it came
-    files of the directory that is to be brought up to date
+    FETCHED/SHA256.sst          downloaded by an unfinished restore to the same target
+    FETCHED/SHA256.NUMBER.new   partially downloaded
+    files of the directory that is being updated
 
-What a file is called proves nothing: who takes one hashes it. So it does not matter which backup,
-or which keys of it, the earlier restore was of.
+File names are not trusted: the caller hashes each file that it reuses. It therefore does not matter
+which backup or key range the earlier restore used.
 """
 
 from __future__ import annotations
@@ -18,81 +18,81 @@ from pathlib import Path
 from bkctl.process.files.access import FILE_MODE, lets_group_read
 
 FETCHED = "fetched"
-"""The name of the folder that outlives a restore that fails."""
+"""The name of the download directory, which is kept if a restore fails."""
 
-_WHOLE = re.compile(r"([0-9a-f]{64})\.sst")
-_BEGUN = re.compile(r"([0-9a-f]{64})\.\d+\.new")
+_COMPLETE_NAME = re.compile(r"([0-9a-f]{64})\.sst")
+_PARTIAL_NAME = re.compile(r"([0-9a-f]{64})\.\d+\.new")
 _PRIVATE_MODE = 0o600
 
 
 class FilesAtHand:
-    """What there is in `folder`, and in `older`, a directory's files by their SHA-256.
+    """A thread-safe cache of backup files on this machine, keyed by SHA-256.
 
-    Its methods may be called from several threads.
+    It covers the downloads in `folder` and the `older` files of the directory being updated.
     """
 
     def __init__(self, folder: Path, older: Mapping[bytes, Path]) -> None:
-        """Take up what is in `folder`, which is made if it is not there."""
+        """Index the downloads in `folder`, creating the directory if necessary."""
         self._folder = folder
         self._older = older
-        self._whole: set[bytes] = set()
-        self._begun: dict[bytes, Path] = {}
+        self._complete: set[bytes] = set()
+        self._partial: dict[bytes, Path] = {}
         folder.mkdir(exist_ok=True)
         for path in folder.iterdir():
-            if match := _WHOLE.fullmatch(path.name):
-                self._whole.add(bytes.fromhex(match[1]))
-            elif match := _BEGUN.fullmatch(path.name):
-                self._begun[bytes.fromhex(match[1])] = path
+            if match := _COMPLETE_NAME.fullmatch(path.name):
+                self._complete.add(bytes.fromhex(match[1]))
+            elif match := _PARTIAL_NAME.fullmatch(path.name):
+                self._partial[bytes.fromhex(match[1])] = path
 
     def forget_all_but(self, wanted: Iterable[bytes]) -> None:
-        """Remove files that nobody wants: their space is needed."""
-        unwanted = (self._whole | self._begun.keys()) - set(wanted)
+        """Delete the downloads whose hashes are not in `wanted`, to free disk space."""
+        unwanted = (self._complete | self._partial.keys()) - set(wanted)
         for sha256 in unwanted:
             self.forget(sha256)
-            if begun := self._begun.pop(sha256, None):
-                begun.unlink(missing_ok=True)
+            if partial_path := self._partial.pop(sha256, None):
+                partial_path.unlink(missing_ok=True)
 
     def take(self, sha256: bytes, path: Path) -> bool:
-        """Give a file that was fetched whole the name `path`, too; False where there is none.
+        """Hard-link a completed download to `path`; return False if there is none.
 
-        Where there are no hard links, it has that name alone from then on.
+        If the file system has no hard links, the file is moved instead.
         """
         source = self._path(sha256)
-        if sha256 not in self._whole:
+        if sha256 not in self._complete:
             return False
         try:
-            # An earlier run may have made it for others to read, or not to.
+            # An earlier run may have used different group permissions.
             source.chmod(FILE_MODE if lets_group_read() else _PRIVATE_MODE)
         except FileNotFoundError:
             return False
         try:
             os.link(source, path)
         except OSError:
-            self._whole.discard(sha256)
+            self._complete.discard(sha256)
             os.rename(source, path)
         return True
 
     def older(self, sha256: bytes) -> Path | None:
-        """A file of the directory that is to be brought up to date."""
+        """Return the file with this hash in the directory being updated, or None."""
         return self._older.get(sha256)
 
     def forget(self, sha256: bytes) -> None:
-        """Remove a file that was fetched: it is not what it is called."""
-        self._whole.discard(sha256)
+        """Delete a completed download, for example because its hash is wrong."""
+        self._complete.discard(sha256)
         self._path(sha256).unlink(missing_ok=True)
 
     def begin(self, sha256: bytes, number: int) -> Path:
-        """Where to fetch a file to, for who fetches file `number`; it may be there in part."""
+        """Return the download path for file `number`, which may hold a partial earlier download."""
         path = self._folder / f"{sha256.hex()}.{number}.new"
-        begun = self._begun.pop(sha256, None)
-        if begun is not None and begun != path:
-            os.replace(begun, path)
+        partial_path = self._partial.pop(sha256, None)
+        if partial_path is not None and partial_path != path:
+            os.replace(partial_path, path)
         return path
 
-    def finish(self, sha256: bytes, begun: Path) -> None:
-        """Have a file that was begun count as fetched whole."""
-        os.replace(begun, self._path(sha256))
-        self._whole.add(sha256)
+    def finish(self, sha256: bytes, partial_path: Path) -> None:
+        """Mark a download as complete by renaming it."""
+        os.replace(partial_path, self._path(sha256))
+        self._complete.add(sha256)
 
     def _path(self, sha256: bytes) -> Path:
         return self._folder / f"{sha256.hex()}.sst"

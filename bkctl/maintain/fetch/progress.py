@@ -1,4 +1,4 @@
-"""How far a restore is: counted here, shown by others."""
+"""Count the files and bytes that a restore has processed, for progress reporting."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class FetchProgress(Struct, frozen=True):
-    """How many files, and stored bytes, are there of how many."""
+    """The files and stored bytes processed so far, and their totals."""
 
     files: int
     total_files: int
@@ -25,11 +25,11 @@ class FetchProgress(Struct, frozen=True):
 
 
 Advance = Callable[[FetchProgress], None]
-"""Called after each file; returns at once."""
+"""Receives the progress after each file; must not block."""
 
 
 class FetchCounter:
-    """Counts files on their way, which are so many with so many bytes, and tells `advance`."""
+    """Counts fetched files and their bytes, and reports the progress to `advance`."""
 
     def __init__(self, total_files: int, total_size: int, advance: Advance) -> None:
         self._advance = advance
@@ -37,32 +37,32 @@ class FetchCounter:
         self._total_files, self._total_size = total_files, total_size
 
     def add(self, planned: PlannedFile) -> None:
-        """Count a file that is where it belongs."""
+        """Count a fetched file and report the progress."""
         self._files += 1
         self._size += planned.file.size
         self._advance(FetchProgress(self._files, self._total_files, self._size, self._total_size))
 
 
 class Passage:
-    """Counts the files that whoever reads keys in their order is through with."""
+    """Tracks the progress of a scan in key order by counting the files that it has passed."""
 
     def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:
-        """Only files that have some of `keys` count."""
+        """Track the files that overlap `keys`."""
         read = [file for file in files if keys.meets(file.keys)]
-        ends = sorted((file.keys.end_key or _BEHIND_ALL, file.size) for file in read)
+        ends = sorted((file.keys.end_key or _AFTER_ALL_KEYS, file.size) for file in read)
         self._left, self._advance = deque(ends), advance
         self._files = self._size = 0
         self._total_files, self._total_size = len(ends), sum(size for _, size in ends)
-        self.next_key = ends[0][0] if ends else _BEHIND_ALL
-        """There is nothing to count before this key."""
+        self.next_key = ends[0][0] if ends else _AFTER_ALL_KEYS
+        """The first key at which another file is finished."""
 
     def reach(self, raw_key: bytes) -> None:
-        """Count the files that end by a key, and tell of them."""
+        """Count the files that end at or before `raw_key`, and report the progress."""
         while self._left and self._left[0][0] <= raw_key:
             self._size += self._left.popleft()[1]
             self._files += 1
-        self.next_key = self._left[0][0] if self._left else _BEHIND_ALL
+        self.next_key = self._left[0][0] if self._left else _AFTER_ALL_KEYS
         self._advance(FetchProgress(self._files, self._total_files, self._size, self._total_size))
 
 
-_BEHIND_ALL = b"\xff" * 32
+_AFTER_ALL_KEYS = b"\xff" * 32

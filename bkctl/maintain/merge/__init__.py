@@ -1,1 +1,1 @@
-"""Folds a chain into one full backup."""
+"""Merge a backup chain into one full backup."""

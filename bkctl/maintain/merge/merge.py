@@ -1,9 +1,9 @@
-"""Merges a chain into one full backup as of its end, from the backups alone.
+"""Merge a backup chain into one full backup at its end timestamp, without accessing a store.
 
-1. read     the chain, its descriptions, the ranges to make of its files
-2. claim    the new backup's name, or take an unfinished merge up again
-3. merge    portion by portion in worker processes, each out of a temporary store of its files
-4. publish  as any backup, backupmeta last
+1. read       read the chain's metadata and plan the key ranges
+2. claim      reserve the new backup's name, or resume an unfinished merge
+3. merge      workers load batches of ranges into temporary stores and back them up
+4. finalize   write backupmeta last, as for any backup
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ _FOLDER = "bkctl-merge-"
 
 
 class MergeRequest(Struct, frozen=True):
-    """What to merge: the chain that ends with the backup `chain`, by default with the newest; with
-    `store_id`, the newest of that store.
+    """The settings for merging the backup chain that ends with the backup `chain`.
 
-    `name` None names the merged backup after its end timestamp. `rate_limit` is in bytes a second
-    over all workers, for what goes to the storage. `cipher` decrypts the chain and encrypts the
-    merged backup. `allow_gaps` merges what the chain is whole for, though it has more. For
-    `wait_lock` seconds it waits for other runs that write to the repository.
+    `chain` defaults to the newest backup, or the newest of `store_id`. `name` defaults to one based
+    on the end timestamp. `rate_limit` is in bytes per second written by all workers together.
+    `cipher` decrypts the chain and encrypts the result. `allow_gaps` merges only the keys for which
+    the chain is intact, instead of failing. `wait_lock` is the seconds to wait for the repository
+    lock.
     """
 
     storage: StorageSpec
@@ -91,7 +91,7 @@ class MergeRequest(Struct, frozen=True):
 
 
 class MergeResult(Struct, frozen=True):
-    """How a merge went; `report` is None where none was begun: nothing to do, or damage found."""
+    """The outcome of a merge; `report` is None if there was nothing to do or corrupt metadata."""
 
     chain: MergeChain
     name: str
@@ -99,7 +99,10 @@ class MergeResult(Struct, frozen=True):
 
 
 def plan_merge(request: MergeRequest) -> MergeResult:
-    """Find out what a merge would do, without reading a data file; errors as for `merge`."""
+    """Return the chain and name that a merge would use, without reading a data file.
+
+    Raise as `merge` does.
+    """
     with open_storage(request.storage) as storage:
         chain = _chain(request, storage)
         return MergeResult(chain, _name(request, chain), None)
@@ -112,18 +115,17 @@ def merge(
     notify: Callable[[str], None] = lambda message: None,
     pool: WorkerPool | None = None,
 ) -> MergeResult:
-    """Merge the chain with the workers of `pool`, and publish the result if every range succeeded.
+    """Merge a backup chain with the workers of `pool`, and finalize it if every range succeeds.
 
-    Holds the repository's lock meanwhile. A chain of one backup is not merged, nor one whose
-    descriptions are damaged. Otherwise the report tells the outcome, as for `take_backup`: damage
-    of a file is an error of its ranges. Raises UsageError before anything is started,
-    RepositoryLockedError where another run is writing, StorageError where the repository fails.
-    `notify` is told what concerns the lock.
+    The repository lock is held throughout, and `notify` receives messages about it. A chain with
+    only one backup, or with corrupt metadata, is not merged. Otherwise the report has the outcome,
+    in which a corrupt file fails its ranges. Raise UsageError before any work starts,
+    RepositoryLockedError if another run is writing, and StorageError if the repository fails.
     """
     if pool is None:
         with merge_workers(request.jobs) as own_pool:
             return merge(request, listener, is_cancelled, notify, own_pool)
-    begun, noted = time.time(), PaceNotes()
+    started_at, pace_notes = time.time(), PaceNotes()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.work_dir)
     with (
@@ -137,21 +139,21 @@ def merge(
         if chain.findings or len(chain.backups) == 1:
             return MergeResult(chain, name, None)
         backup_dir = BackupDir(storage, name)
-        chain = _cut_as_begun(chain, backup_dir)
-        finished = _begin(request, storage, backup_dir, chain)
-        with _folders(request, storage, name) as (staging, stores):
+        chain = _keep_original_splitting(chain, backup_dir)
+        finished = _claim_or_resume(request, storage, backup_dir, chain)
+        with _work_directories(request, storage, name) as (staging, stores):
             task = _task(request, chain, name, staging, stores)
-            told = Listeners(listener, noted)
-            result = _run(request, task, chain, finished, pool, told, is_cancelled)
-        report = _report(request, name, chain, result, finished, begun)
-        report = structs.replace(report, pace=noted.pace)
+            listeners = Listeners(listener, pace_notes)
+            result = _run(request, task, chain, finished, pool, listeners, is_cancelled)
+        report = _report(request, name, chain, result, finished, started_at)
+        report = structs.replace(report, pace=pace_notes.pace)
         if report.status == "ok":
             meta = _meta(chain, result)
             if task.by_table:
                 meta, notes = with_schemas(backup_dir, meta, report.covered or ())
                 report = structs.replace(report, notes=(*report.notes, *notes))
             report = backup_dir.publish(meta, report, lock.check)
-            with contextlib.suppress(StorageError):  # the backup counts already
+            with contextlib.suppress(StorageError):  # the backup is already finalized
                 remove_checkpoints(storage, name)
         else:
             backup_dir.write_report(report)
@@ -173,17 +175,17 @@ def _name(request: MergeRequest, chain: MergeChain) -> str:
     return request.name or default_backup_name(chain.last.facts.end_ts or 0, kind)
 
 
-def _cut_as_begun(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
-    """The chain, without schemas where a merge was begun whose files are not cut by tables."""
+def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
+    """Return the chain without schemas if the resumed merge did not split files by table."""
     if backup_dir.read_claim() is None or begun_by_table(backup_dir, None):
         return chain
     return structs.replace(chain, has_schemas=False)
 
 
-def _begin(
+def _claim_or_resume(
     request: MergeRequest, storage: Storage, backup_dir: BackupDir, chain: MergeChain
 ) -> list[FinishedRange]:
-    """Claim the name, or take up what a merge left unfinished; the ranges that are finished."""
+    """Reserve the name or resume an unfinished merge; return the ranges already finished."""
     settings = _settings(request, chain)
     if not request.resume and not _is_abandoned(backup_dir, settings):
         backup_dir.claim(claim_info("merge", settings))
@@ -193,7 +195,7 @@ def _begin(
 
 
 def _is_abandoned(backup_dir: BackupDir, settings: dict[str, object]) -> bool:
-    """Whether a run of this machine left this very merge unfinished and is surely dead."""
+    """Return whether a dead process on this machine left the same merge unfinished."""
     claim = backup_dir.read_claim()
     if claim is None or parse_holder(claim).life() is not Life.GONE:
         return False
@@ -204,7 +206,7 @@ def _is_abandoned(backup_dir: BackupDir, settings: dict[str, object]) -> bool:
 
 
 def _settings(request: MergeRequest, chain: MergeChain) -> dict[str, object]:
-    """What the merged backup is; a resumed run must have it in common with the one that began."""
+    """Return the settings to record in backup.lock, which a resumed merge must match."""
     facts = chain.last.facts
     settings: dict[str, object] = {
         "cluster_id": facts.cluster_id or 0,
@@ -217,7 +219,7 @@ def _settings(request: MergeRequest, chain: MergeChain) -> dict[str, object]:
         "compression_level": request.compression.level,
         "sst_max_size": request.sst_max_size,
         "merged_from": list(chain.names),
-        MERGED_SHA256: _sha256_of(chain),
+        MERGED_SHA256: _chain_hash(chain),
         **cipher_settings(request.cipher),
         **({BY_TABLE: True} if chain.has_schemas else {}),
     }
@@ -227,17 +229,20 @@ def _settings(request: MergeRequest, chain: MergeChain) -> dict[str, object]:
     return settings
 
 
-def _sha256_of(chain: MergeChain) -> str:
-    """What differs where one of the backups was taken anew under its name."""
+def _chain_hash(chain: MergeChain) -> str:
+    """Return a hash of the chain that changes if a backup is replaced under the same name."""
     return hashlib.sha256(b"".join(each.facts.sha256 for each in chain.backups)).hexdigest()
 
 
 @contextlib.contextmanager
-def _folders(request: MergeRequest, storage: Storage, name: str) -> Iterator[tuple[Path, Path]]:
-    """Where files are made, and where temporary stores are: beside the chain, if it is local.
+def _work_directories(
+    request: MergeRequest, storage: Storage, name: str
+) -> Iterator[tuple[Path, Path]]:
+    """Yield the directories for output files and for temporary stores, and remove them after.
 
-    There its files can be linked. But what was encrypted is plain in a temporary store, which is
-    kept away from the repository then. A folder elsewhere that a killed run left is removed first.
+    In a local repository both are inside it, so that the chain's files can be hard-linked.
+    Temporary stores of encrypted backups hold plaintext, and are therefore kept outside it. A
+    directory that a killed run left outside the repository is removed first.
     """
     staging = storage.staging_dir(name)
     if staging is not None and request.work_dir is None and request.cipher is None:
@@ -289,7 +294,7 @@ def _run(
     listener: Listener,
     is_cancelled: Callable[[], bool],
 ) -> RunResult:
-    """Merge what is not finished yet; the result tells of what was, too."""
+    """Merge the unfinished ranges; the result also includes those of earlier runs."""
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
     left = list(left_of(chain.ranges, spans))
     total = len(left)
@@ -316,7 +321,7 @@ def _report(
     chain: MergeChain,
     result: RunResult,
     finished: list[FinishedRange],
-    begun: float,
+    started_at: float,
 ) -> Report:
     facts = chain.last.facts
     report = Report(
@@ -333,15 +338,15 @@ def _report(
         skipped=chain.skipped,
         gaps=chain.gaps,
         storage=str(request.storage),
-        started_at=begun,
+        started_at=started_at,
         codec=request.compression.codec,
         resumed=len(finished),
         merged_from=chain.names,
         merged_sha256=facts.sha256,
-        covered=chain.through.told(CoveredKeys(keys, 0) for keys in chain.whole.ranges),
+        covered=chain.through.listeners(CoveredKeys(keys, 0) for keys in chain.whole.ranges),
         complete_through=chain.through.least(chain.window),
         uncovered=tuple(
-            UncoveredKeys(keys, 0, "the chain did not cover them")
+            UncoveredKeys(keys, 0, "the backup chain did not cover these keys")
             for keys in (chain.window - chain.whole).ranges
         ),
         notes=chain.holes,

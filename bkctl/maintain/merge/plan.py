@@ -1,13 +1,13 @@
-"""The plan of a merge: which key ranges to make of a chain's files, and which to work on together.
+"""Plan a merge: derive key ranges from the chain's files, and group the ranges into batches.
 
     files   full    |----a----|----b----|         |--c--|
             incr      |--d--|     |--e--|   |-f-|
     ranges          |----ad---|----be---| |-f-|   |--c--|
 
-Files that overlap go into one range, so that each is wanted only once; where nothing lies, there is
-nothing to do. A long range is cut at bounds of its files: those across a cut are wanted twice.
-Ranges that follow each other are put together into portions of a size, each of which is worked on
-at one time by one worker, with a temporary store of its own.
+Overlapping files go into one range, so that each file is needed only once; keys without files are
+skipped. A large range is split at file boundaries, and files that cross a split are needed twice.
+Consecutive ranges are grouped by size into batches ("portions"). One worker merges each batch,
+using its own temporary store.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ _PORTIONS_PER_JOB = 4
 
 
 class LayeredFile(Struct, frozen=True):
-    """A file of the chain's backup number `layer`, counted from the oldest."""
+    """A file of a backup chain; `layer` is the index of its backup, oldest first."""
 
     layer: int
     planned: PlannedFile
 
     @property
     def start_key(self) -> bytes:
-        """The first raw user key that it is wanted for."""
+        """The first raw user key needed from the file."""
         return self.planned.keys.start_key
 
     @property
     def end_key(self) -> bytes:
-        """The raw user key that it is wanted up to; empty for no bound."""
+        """The exclusive end of the raw user keys needed from the file; empty if unbounded."""
         return self.planned.keys.end_key
 
     def ends_after(self, raw_key: bytes) -> bool:
-        """Whether its range reaches beyond `raw_key`."""
+        """Return whether the file's range extends beyond `raw_key`."""
         return not self.end_key or self.end_key > raw_key
 
 
 class MergeRange(BackupRange, frozen=True, gc=False):
-    """A range to merge, with all files of the chain that may hold keys of it."""
+    """A key range to merge, with all files of the chain that overlap it."""
 
     files: tuple[LayeredFile, ...] = ()
 
@@ -61,10 +61,10 @@ class MergeRange(BackupRange, frozen=True, gc=False):
 def plan_ranges(
     files: Sequence[LayeredFile], range_size: int = RANGE_SIZE, *, is_raw: bool = False
 ) -> list[MergeRange]:
-    """The ranges of a chain, in key order, of about `range_size` stored bytes at most.
+    """Return the key ranges to merge, in key order, of up to about `range_size` stored bytes.
 
-    `is_raw` is for keys that are stored as they are.
-    They depend on nothing else, so that an unfinished merge has the same ones again.
+    `is_raw` means that keys are stored unencoded. The result depends only on the arguments, so a
+    resumed merge gets the same ranges.
     """
     ranges = []
     for group in _overlapping(sorted(files, key=lambda file: file.start_key)):
@@ -75,7 +75,7 @@ def plan_ranges(
 
 
 def _overlapping(ordered: Sequence[LayeredFile]) -> Iterator[list[LayeredFile]]:
-    """Put together what overlaps, also by way of others."""
+    """Yield groups of files that overlap, directly or through other files."""
     group: list[LayeredFile] = []
     furthest: LayeredFile | None = None
     for file in ordered:
@@ -95,12 +95,12 @@ def _end_of(group: Sequence[LayeredFile]) -> bytes:
 
 
 def _cuts(group: Sequence[LayeredFile], range_size: int) -> list[bytes]:
-    """Where to cut: at starts of files, each piece holding about `range_size` of their bytes."""
+    """Return split keys, chosen among the files' start keys, about `range_size` bytes apart."""
     starts = sorted({file.start_key for file in group})
     place = {start: number for number, start in enumerate(starts)}
     changes = [0.0] * (len(starts) + 1)
     for file in group:
-        # Nothing is known of how its records lie, so they count as spread evenly.
+        # The distribution of records within a file is unknown, so assume that it is even.
         first = place[file.start_key]
         last = bisect_left(starts, file.end_key) if file.end_key else len(starts)
         share = file.planned.file.size / (last - first)
@@ -118,7 +118,7 @@ def _cuts(group: Sequence[LayeredFile], range_size: int) -> list[bytes]:
 def _split(
     group: Sequence[LayeredFile], bounds: Sequence[bytes]
 ) -> Iterator[tuple[bytes, bytes, list[LayeredFile]]]:
-    """The pieces between the bounds, each with the files that reach into it."""
+    """Yield (start key, end key, overlapping files) for each range between adjacent bounds."""
     inside: list[LayeredFile] = []
     following = 0
     for start_key, end_key in pairwise(bounds):
@@ -132,7 +132,7 @@ def _split(
 def _make_range(
     start_key: bytes, end_key: bytes, inside: Sequence[LayeredFile], *, is_raw: bool
 ) -> MergeRange:
-    """A range, called after the region that the newest file at its start was made from."""
+    """Build a MergeRange, labelled with the Region of the newest file at its start key."""
     files = tuple(sorted(inside, key=lambda file: file.planned.number))
     at_start = (file for file in files if file.start_key <= start_key)
     origin = parse_origin(max(at_start, key=lambda file: file.layer).planned.file.name)
@@ -147,19 +147,19 @@ def _make_range(
 
 
 def portion_size(total: int, jobs: int) -> int:
-    """How many stored bytes of files to work on together, so that all workers stay busy."""
+    """Return a batch size in stored bytes that keeps all `jobs` workers busy."""
     return max(_LEAST_PORTION, min(PORTION_SIZE, total // (jobs * _PORTIONS_PER_JOB)))
 
 
 class Portions:
-    """Hands out the ranges portion by portion; see `bkctl.backup.dispatch.dispatcher.Forward`."""
+    """Hands out merge ranges in batches; see `bkctl.backup.dispatch.dispatcher.Forward`."""
 
     def __init__(self, ranges: Sequence[MergeRange], size: int) -> None:
         self._ranges, self._size = ranges, size
         self._next = 0
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """The ranges of the next portion, at most `limit` of them."""
+        """Return the next batch of at most `limit` ranges."""
         portion: list[BackupRange] = []
         counted: set[int] = set()
         size = 0

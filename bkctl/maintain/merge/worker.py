@@ -1,9 +1,9 @@
-"""A worker process's side of a merge: a temporary store for each portion, backed up as any other.
+"""Merge a batch of ranges in a worker process, by backing up a temporary store.
 
-1. fetch    the portion's files, verified, linked where they are local
-2. layer    one store of them, each backup of the chain over the one before
-3. back up  the portion's ranges, as of the chain's end
-4. remove   the store
+1. fetch     fetch and verify the batch's files, or hard-link them if they are local
+2. layer     build a store from them, with each backup of the chain over its base
+3. back up   back up the batch's ranges at the chain's end timestamp
+4. remove    delete the temporary store
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ from bkctl.store.db.database import Database
 
 _SHOWN_FILES = 2
 FETCHES = 4
-"""Files that a worker fetches at a time."""
+"""The number of files that a worker fetches concurrently."""
 
 
 class MergeTask(BackupTask, frozen=True):
-    """A merge's settings; the only view's folder is where temporary stores are made, `layered`
-    the one at hand.
+    """The settings of a merge, as passed to its workers.
 
-    `local_root` is the storage's directory, if it is one.
+    Temporary stores are created in the directory of the only entry of `views`, and `layered` is the
+    current one. `local_root` is the storage's directory if the storage is local.
     """
 
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
     def note_at_hand(self, view: int) -> None:
-        """Nothing to note: what a portion is of is said where its store is made."""
+        """Do nothing: the current files are noted when the temporary store is built."""
 
     def open_view(self, view: int) -> Database:
         if self.layered is None:
-            raise ValueError("a merge has no store but that of a portion")
+            raise ValueError("the merge task has no temporary store to open")
         return self.layered.open()
 
 
@@ -62,9 +62,9 @@ _source = OpenedStorage()
 
 
 def run_portion(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Merge the ranges of one portion; each ends in one RangeDone or RangeFailed.
+    """Merge one batch of ranges, emitting one RangeDone or RangeFailed for each.
 
-    A file that is damaged fails all of them, each with the file's name.
+    A corrupt file fails all ranges of the batch, with the file's name in the error.
     """
     task = job.task
     assert isinstance(task, MergeTask)
@@ -88,7 +88,7 @@ def _fail(job: RangeJob, emit: Emit, kind: str, message: str) -> None:
 
 
 def _files_of(job: RangeJob) -> list[LayeredFile]:
-    """The files of all ranges, each once, by backup."""
+    """Return the distinct files of a job's ranges, ordered by backup."""
     files: dict[int, LayeredFile] = {}
     for _, merge_range in job.ranges:
         assert isinstance(merge_range, MergeRange)
@@ -100,7 +100,7 @@ def _files_of(job: RangeJob) -> list[LayeredFile]:
 def _portion_store(
     task: MergeTask, files: list[LayeredFile], cancelled: Callable[[], bool]
 ) -> Iterator[LayeredStore]:
-    """Make the store of these files; it is gone at the end of the block."""
+    """Build a temporary store from `files`, and delete it at the end of the `with` block."""
     stores = task.views[0].db_dir
     with making_files(stores):
         folder = Path(tempfile.mkdtemp(prefix="portion-", dir=stores))
@@ -115,7 +115,7 @@ def _portion_store(
         heartbeat.note(_names_of(files))
         yield build_layers(folder / "db", layers)
     finally:
-        # Nothing of it may be open when it goes, nor stay open without it.
+        # Close the store first, so that nothing keeps its deleted files open.
         close_opened()
         remove_folder(folder)
 
@@ -123,7 +123,7 @@ def _portion_store(
 def _fetch(
     task: MergeTask, files: list[LayeredFile], folder: Path, cancelled: Callable[[], bool]
 ) -> list[Path | None]:
-    """Where each file is; None for one that holds nothing of what is wanted."""
+    """Fetch the files and return their local paths; None for a file without wanted keys."""
     staging = folder / "files"
     staging.mkdir()
     fetcher = FileFetcher(
@@ -142,14 +142,14 @@ def _fetch(
     for file, path in zip(files, paths, strict=True):
         if path is None:
             continue
-        # RocksDB trusts in what it reads of a file to take it in.
+        # RocksDB does not validate the parts of a file that it reads during ingestion.
         with FileReader(path) as reader:
             check_ends(reader, file.planned.shown_name)
     return paths
 
 
 def _names_of(files: list[LayeredFile]) -> str:
-    """The files of a portion, for a message: the first ones."""
+    """Return the names of the first few files and a count of the rest, for a message."""
     names = ", ".join(file.planned.shown_name for file in files[:_SHOWN_FILES])
     more = len(files) - _SHOWN_FILES
     return f"{names} and {more} more" if more > 0 else names

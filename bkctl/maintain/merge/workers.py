@@ -1,4 +1,4 @@
-"""A merge's pool of worker processes, started ahead of its work, before there are threads."""
+"""Start the worker processes of a merge early, before the main process creates threads."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from bkctl.process.pool import WorkerPool, started_pool
 
 
 def run_merge_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a merge's RangeJob in a worker; what a worker needs is loaded in workers only."""
+    """Run a merge's RangeJob; the merge code is imported only in worker processes."""
     from bkctl.maintain.merge.worker import run_portion
 
     run_portion(job, emit, cancelled)
 
 
 def merge_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
-    """A pool of `count` workers that start now; none is left at the end of the block."""
+    """Return a context manager that starts `count` merge workers and stops them on exit."""
     return started_pool(count, run_merge_job, "bkctl.maintain.merge.worker")

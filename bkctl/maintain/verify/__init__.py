@@ -1,1 +1,1 @@
-"""Proves backups whole, and compares them with a store."""
+"""Verify the integrity of backups, and compare them with stores."""

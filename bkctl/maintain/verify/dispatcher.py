@@ -1,4 +1,4 @@
-"""Runs a verification's jobs on a pool and tells a listener how they go."""
+"""Run verification jobs on a worker pool and report their progress to a listener."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _POLL_SECONDS = 0.5
 
 
 class VerifyRun:
-    """One pass over some jobs; every one of them ends in a result, in the order of the jobs."""
+    """Runs a list of verification jobs and collects one result per job."""
 
     def __init__(
         self, pool: WorkerPool, jobs: Sequence[VerifyJob], is_raw: bool, listener: Listener
@@ -26,7 +26,9 @@ class VerifyRun:
         self._results: dict[int, JobResult] = {}
 
     def run(self) -> list[JobResult]:
-        """Do all jobs; raises WorkerDiedError where workers cannot even start."""
+        """Run all jobs and return their results in order. Raise WorkerDiedError if no worker
+        starts.
+        """
         known = sum(_expected_kvs(job) for job in self._jobs)
         self._listener.started(len(self._jobs), known or None, self._pool.size)
         try:
@@ -44,34 +46,36 @@ class VerifyRun:
             self._end(event.worker, event.job, self._lost(event.job, event.reason))
         elif isinstance(event, JobDone):
             if event.job.number not in self._results:
-                self._end(event.worker, event.job, self._lost(event.job, "it gave no result"))
+                self._end(event.worker, event.job, self._lost(event.job, "it returned no result"))
         else:
             self._emitted(event)
 
     def _emitted(self, event: Emitted) -> None:
-        worker, told = event.worker, event.event
-        if isinstance(told, JobStarted):
+        worker, payload = event.worker, event.event
+        if isinstance(payload, JobStarted):
             self._listener.range_started(worker, as_range(event.job, self._is_raw))
-        elif isinstance(told, JobAdvanced):
-            self._listener.advanced(worker, told.kvs, told.plain_bytes)
-        elif isinstance(told, JobResult):
-            self._end(worker, event.job, told)
+        elif isinstance(payload, JobAdvanced):
+            self._listener.advanced(worker, payload.kvs, payload.plain_bytes)
+        elif isinstance(payload, JobResult):
+            self._end(worker, event.job, payload)
 
     def _end(self, worker: int, job: VerifyJob, result: JobResult) -> None:
         self._results[job.number] = result
         if result.error:
-            self._tell(worker, job, "other", result.error)
+            self._report_failure(worker, job, "other", result.error)
         elif result.findings:
             more = len(result.findings) - 1
             first = str(result.findings[0])
-            self._tell(worker, job, "corruption", f"{first} (and {more} more)" if more else first)
+            self._report_failure(
+                worker, job, "corruption", f"{first} (and {more} more)" if more else first
+            )
         else:
             size = sum(file.size for file in _files(job))
             brange = as_range(job, self._is_raw)
             done = DoneRange(brange, result.kvs, result.plain_bytes, size)
             self._listener.range_done(worker, done)
 
-    def _tell(self, worker: int, job: VerifyJob, kind: str, message: str) -> None:
+    def _report_failure(self, worker: int, job: VerifyJob, kind: str, message: str) -> None:
         self._listener.range_failed(worker, as_range(job, self._is_raw), kind, message)
 
     @staticmethod
@@ -81,7 +85,7 @@ class VerifyRun:
 
 
 def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
-    """What a listener is shown of a job: its keys, and the region that its files are named by."""
+    """Convert a job to the BackupRange shown in progress output, with its keys and Region."""
     files = _files(job)
     if isinstance(job, CheckJob):
         start_key, end_key = files[0].keys.start_key, files[0].keys.end_key
@@ -100,7 +104,7 @@ def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
 
 
 def _region_id(file_name: str) -> int:
-    """The region in a file's name, 0 if the name is of another kind."""
+    """Return the Region ID in a file name, or 0 if the name has another format."""
     _, _, rest = file_name.partition("_")
     digits = rest.partition("_")[0]
     return int(digits) if digits.isdecimal() and len(digits) <= 20 else 0

@@ -1,4 +1,4 @@
-"""How thoroughly a backup is verified; alone here, so that naming a level loads nothing else."""
+"""Define the verification levels, in a separate module that is cheap to import."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class Level(str, Enum):
-    """Each level includes those before it."""
+    """How thoroughly a backup is verified; each level includes the checks of those before it."""
 
     SIZE = "size"
     SHA256 = "sha256"

@@ -1,4 +1,4 @@
-"""What a worker is told when a backup is verified, and what it answers."""
+"""Define the jobs sent to verification workers, and the events that they send back."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CheckJob(Struct, frozen=True):
-    """Check the files of one range of a backup, the job's `number` in its run."""
+    """A job that checks the files of one key range; `number` is its position in the run."""
 
     number: int
     storage: StorageSpec
@@ -32,7 +32,7 @@ class CheckJob(Struct, frozen=True):
 
 
 class CompareJob(Struct, frozen=True):
-    """Compare one segment of a backup with a store, whose pinned view is in `db_dir`."""
+    """A job that compares one key range of a backup with the store snapshot in `db_dir`."""
 
     number: int
     storage: StorageSpec
@@ -48,21 +48,21 @@ VerifyJob = CheckJob | CompareJob
 
 
 class JobStarted(Struct, frozen=True):
-    """A worker begins the job."""
+    """The event that a worker has started a job."""
 
 
 class JobAdvanced(Struct, frozen=True):
-    """Records and bytes checked so far."""
+    """A progress event with the records and bytes that a job has checked so far."""
 
     kvs: int
     plain_bytes: int
 
 
 class JobResult(Struct, frozen=True):
-    """What came of a job: what is wrong, or `error` where it could not be found out.
+    """The result of a verification job: its findings, or an `error` if it could not finish.
 
-    `checked_bytes` are the bytes of files that were read, `kvs` and `plain_bytes` what was checked.
-    Differences of a chain are in `causes` alone.
+    `checked_bytes` counts stored bytes read; `kvs` and `plain_bytes` count the data checked. When a
+    backup chain is compared, differences are reported only in `causes`.
     """
 
     findings: tuple[Finding, ...] = ()

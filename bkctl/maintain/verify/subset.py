@@ -1,8 +1,8 @@
-"""A part of a backup's files, so that several runs together read all of them.
+"""Select a subset of a backup's files, so that several verify runs together read all of them.
 
-The files of a backup lie on a ring, in the order of their names' hashes, each as long as it has
-bytes. A run reads those whose middles lie in its stretch of the ring. Where on it the first one
-lies depends on the backup's name: else all backups of few files would be read on one day.
+The files are placed on a ring in the order of their name hashes, each with a length proportional to
+its size. A run reads the files whose midpoints fall into its arc of the ring. The ring is rotated
+by the hash of the backup's name; otherwise all small backups would be read on the same day.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Pair = tuple[BackupFile, ...]
 
 
 class Subset(Struct, frozen=True):
-    """The steps `[start, start + width)` of a ring of `ring` steps; `text` is for people."""
+    """The arc `[start, start + width)` of a ring of `ring` steps; `text` is its display form."""
 
     start: int
     width: int
@@ -33,7 +33,7 @@ class Subset(Struct, frozen=True):
     text: str
 
     def of(self, name: str, pairs: Sequence[Pair]) -> list[Pair]:
-        """Those of a backup's files that are in this part, in their order."""
+        """Return the file groups of the backup `name` that are in this subset, in their order."""
         if not pairs:
             return []
         sizes = [1 + sum(file.size for file in pair) for pair in pairs]
@@ -49,9 +49,9 @@ class Subset(Struct, frozen=True):
 
 
 def parse_subset(text: str, now: float) -> Subset:
-    """Read `2/7`, the second of seven parts, or `5%`, the next five percent each day (UTC).
+    """Parse a subset: `2/7` is the second of seven, and `5%` is the next 5% each day (UTC).
 
-    `now` is in unix seconds. Raises UsageError.
+    `now` is in Unix seconds. Raise UsageError if `text` is invalid.
     """
     if match := re.fullmatch(r"([0-9]{1,5})/([0-9]{1,5})", text, re.ASCII):
         part, parts = int(match[1]), int(match[2])
@@ -63,8 +63,8 @@ def parse_subset(text: str, now: float) -> Subset:
             start = int(now // _DAY) * width % (100 * _PERCENT)
             return Subset(start, width, 100 * _PERCENT, f"{text} from {start / _PERCENT:g}% on")
     raise UsageError(
-        f"{text[:40]!a} is no part of the files; write 2/7 for the second of seven, or 5% for as "
-        "many each day"
+        f"invalid subset {text[:40]!a}; use 2/7 for the second of seven subsets of the files, or "
+        "5% for a different 5% each day"
     )
 
 

@@ -1,7 +1,7 @@
-"""Verifies backups: their description first, then their files on a pool of workers.
+"""Verify backups: first their metadata, then their files on a pool of workers.
 
-Everything that is wrong is found in one run: damage in one place does not end it. A failure to
-look (a storage that does not answer, a worker that dies) is an error and never counts as whole.
+Verification continues after finding corruption, so that one run reports all problems. A check that
+cannot be completed (the storage fails, a worker dies) is an error and never counts as a pass.
 """
 
 from __future__ import annotations
@@ -56,20 +56,19 @@ _SHOWN_FILES = 5
 
 
 class PartRead(Struct, frozen=True):
-    """That only `files` files of a backup were read, as a part was asked for: `part` says which."""
+    """The subset that was verified: `part` describes it and `files` counts the files read."""
 
     part: str
     files: int
 
 
 class Verification(Struct, frozen=True):
-    """What verifying a backup came to.
+    """The result of verifying one backup.
 
-    `checked_bytes` counts the bytes of files that were read, `seconds` the time it took. With
-    `errors` it could not be finished. `differences` is None unless it was compared with a store.
-    `holes` say of which keys the backup's chain is not whole, `uncovered` are those it never had.
-    `part_read` is None where all files were read, or none by the level. `notices` are worth
-    knowing, but are not errors.
+    `checked_bytes` counts the stored bytes read. `errors` are checks that could not be completed.
+    `differences` is None unless the backup was compared with a store. `holes` describe key ranges
+    for which the backup chain is broken, and `uncovered` are keys that it never covered.
+    `part_read` is set if only a subset of the files was read. `notices` are informational.
     """
 
     name: str
@@ -87,7 +86,7 @@ class Verification(Struct, frozen=True):
 
     @property
     def status(self) -> str:
-        """`damaged`, `differs` (from the store), `failed` (not finished) or `ok`."""
+        """The outcome: `damaged`, `differs` (from the store), `failed` (not finished) or `ok`."""
         if self.damages:
             return "damaged"
         if self.differences is not None and self.differences.total:
@@ -95,7 +94,7 @@ class Verification(Struct, frozen=True):
         return "failed" if self.errors else "ok"
 
     def to_json_dict(self) -> dict[str, object]:
-        """Give the JSON object of `verify --json`; keys are hexadecimal raw user keys."""
+        """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""
         document: dict[str, object] = {
             "name": self.name,
             "level": self.level.value,
@@ -127,12 +126,12 @@ class Verification(Struct, frozen=True):
 
 
 def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
-    """What is told of a backup that could not be verified, where others are to follow."""
+    """Return the result for a backup whose verification failed with `error`."""
     return Verification(name, level, 0, 0, (), (str(error),), 0.0)
 
 
 class Verifier:
-    """Verifies backups of one repository, as a context manager: its workers end with the block."""
+    """Verifies the backups of one repository; a context manager that stops its workers on exit."""
 
     def __init__(
         self,
@@ -144,17 +143,17 @@ class Verifier:
         allow_gaps: bool = False,
         subset: Subset | None = None,
     ) -> None:
-        """Open the repository; raises what `open_storage` raises.
+        """Open the repository. Raise as `open_storage` does.
 
-        `cipher` is for encrypted files, whose content only the deep level needs. With
-        `allow_gaps`, keys that a backup's chain is not whole for are told and are no damage. With
-        `subset`, only that part of each backup's files is read.
+        `cipher` decrypts files, which only the deep level needs. With `allow_gaps`, gaps in a
+        backup chain are reported but do not count as corruption. With `subset`, only that subset of
+        each backup's files is read.
         """
         self._cipher = cipher
         self._allow_gaps, self._subset = allow_gaps, subset
         self._catalog: Catalog | None = None
         self._so_far: dict[str, ChainSoFar] = {}
-        # What others build on, once its files were counted.
+        # Base backups whose files have already been counted.
         self._counted: dict[str, BackupSummary] = {}
         self._spec = storage
         self._level = level
@@ -178,9 +177,9 @@ class Verifier:
         self._storage.close()
 
     def newest(self, store_id: int | None = None) -> str:
-        """The name of the backup that was completed last; UsageError if there is none.
+        """Return the name of the most recently finalized backup; raise UsageError if none exists.
 
-        With `store_id`, of those of that store.
+        `store_id` limits the choice to one store.
         """
         found = self._complete(store_id)
         logs = {each.name for each in self._read_catalog().backups if each.state is BackupState.LOG}
@@ -191,22 +190,26 @@ class Verifier:
         return self._catalog
 
     def all_names(self, store_id: int | None = None) -> list[str]:
-        """The names of all complete backups, sorted; as for `newest`."""
+        """Return the sorted names of all complete backups, or of those of `store_id`."""
         return sorted(name for _, name in self._complete(store_id))
 
     def _complete(self, store_id: int | None) -> list[tuple[float, str]]:
-        """When each complete backup was completed, and its name; at least one."""
+        """Return (finalization time, name) of each complete backup; raise UsageError if none
+        exists.
+        """
         found = self._completed()
         if not found:
-            raise UsageError(f"{self._storage.url}: no complete backup there; check the URL")
+            raise UsageError(
+                f"{self._storage.url}: the repository has no complete backup; check the URL"
+            )
         if store_id is None:
             return found
         of_store = {backup.name for backup in self._read_catalog().of_store(store_id).backups}
         found = [(when, name) for when, name in found if name in of_store]
         if not found:
             raise UsageError(
-                f"{self._storage.url}: no complete backup of store {store_id} alone there; "
-                "see what there is with bkctl list"
+                f"{self._storage.url}: the repository has no complete single-store backup of "
+                f"store {store_id}; run bkctl list to see the backups"
             )
         return found
 
@@ -219,19 +222,19 @@ class Verifier:
         return found
 
     def verify(self, name: str, listener: Listener, against: Against | None = None) -> Verification:
-        """Verify one backup, and compare it with a store.
+        """Verify one backup and, with `against`, compare it with a store.
 
-        Raises UsageError where there is no complete backup of that name or it cannot be verified
-        that way, StorageError where the repository fails, and what opening the store raises.
+        Raise UsageError if no complete backup has this name or it cannot be verified with these
+        options, and StorageError if the repository fails. Errors from opening the store propagate.
         """
-        begun = time.monotonic()
+        started_at = time.monotonic()
         backup_dir = open_backup(self._storage, name)
         description = check_description(backup_dir, schemas=True)
         meta = description.meta
         if meta is not None and meta.start_version and not meta.end_version:
             summary = self._read_catalog().chains.look_up(name)
             if summary.state is BackupState.LOG:
-                return self._verify_log(backup_dir, summary, against, begun)
+                return self._verify_log(backup_dir, summary, against, started_at)
         results: list[JobResult] = []
         differences: Differences | None = None
         part_read: PartRead | None = None
@@ -248,7 +251,7 @@ class Verifier:
                 )
                 results += compared
         damages = [*description.findings, *(f for result in results for f in result.findings)]
-        missing, holes, uncovered = self._in_chain(name)
+        missing, holes, uncovered = self._check_chain(name)
         damages += missing
         if not self._allow_gaps:
             damages += (Finding(REPORT_NAME, None, hole) for hole in holes)
@@ -257,10 +260,10 @@ class Verifier:
             level=self._level,
             files=len(meta.files) if meta is not None else 0,
             checked_bytes=sum(result.checked_bytes for result in results),
-            # Size and content of a file, or both of its readers, may find the same.
+            # The size check, the content check and the comparison may report the same finding.
             damages=tuple(dict.fromkeys(damages)),
             errors=tuple(dict.fromkeys(result.error for result in results if result.error)),
-            seconds=round(time.monotonic() - begun, 3),
+            seconds=round(time.monotonic() - started_at, 3),
             differences=differences,
             holes=holes,
             uncovered=uncovered,
@@ -269,7 +272,11 @@ class Verifier:
         )
 
     def _verify_log(
-        self, backup_dir: BackupDir, summary: BackupSummary, against: Against | None, begun: float
+        self,
+        backup_dir: BackupDir,
+        summary: BackupSummary,
+        against: Against | None,
+        started_at: float,
     ) -> Verification:
         if against is not None:
             raise UsageError(
@@ -277,7 +284,7 @@ class Verifier:
                 "Run verify without --against"
             )
         checked = check_log_backup(self._storage, backup_dir, summary)
-        seconds = round(time.monotonic() - begun, 3)
+        seconds = round(time.monotonic() - started_at, 3)
         return Verification(
             summary.name,
             Level.SIZE,
@@ -289,12 +296,11 @@ class Verifier:
             notices=checked.notices,
         )
 
-    def _in_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
-        """What is wrong with all that a backup builds on, so that it cannot be restored.
+    def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
+        """Check a backup's chain; return findings about base backups, gaps, and uncovered keys.
 
-        Then of which keys it is not whole, with all that, and which it never had. One that was
-        taken by hand, and names no base, is told of by itself. So is br's incremental backup if the
-        URL is its own directory; in a repository, its base must be there.
+        A backup with explicit timestamps and no recorded base is checked on its own. So is br's
+        incremental backup if the URL is its own directory; in a repository, its base must exist.
         """
         chains = self._read_catalog().chains
         backup = chains.look_up(name)
@@ -309,20 +315,22 @@ class Verifier:
         try:
             coverage = self._coverage(chain)
         except (CorruptionError, UsageError):
-            return missing, (), NO_KEYS  # damage of others
+            return missing, (), NO_KEYS  # another backup of the chain is corrupt
         return missing, tuple(map(str, coverage.holes)), coverage.uncovered
 
     def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
-        """Which of these backups, that another builds on, are damaged or lack files."""
+        """Yield a finding for each of these base backups that is corrupt or has missing files."""
         new = [each for each in below if each.name not in self._counted]
         lacking = find_lacking(self._storage, [each for each in new if each.is_complete])
         self._counted |= {each.name: lacking.get(each.name, each) for each in new}
         for each in below:
             if not (found := self._counted[each.name]).is_complete:
-                yield Finding(META_NAME, None, f"it builds on {found.name}: {found.remark}")
+                yield Finding(
+                    META_NAME, None, f"its base backup {found.name} is not usable: {found.remark}"
+                )
 
     def _coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
-        """What a chain comes to; each backup is put in once for all that build on it."""
+        """Return the key coverage of a chain, reusing the cached coverage of its base backups."""
         known = sum(each.name in self._so_far for each in chain)
         so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
         for link in read_links(self._storage, chain[known:]):
@@ -361,10 +369,10 @@ class Verifier:
         chain, why_alone = self._chain(backup_dir.name, meta, against)
         with open_against(against, meta) as stores:
             jobs: list[VerifyJob] = []
-            untold: list[JobResult] = []
+            not_compared: list[JobResult] = []
             for part in plan_comparison(stores, against, backup_dir, meta, description, chain):
                 if part.trouble:
-                    untold.append(JobResult(error=trouble_of(part)))
+                    not_compared.append(JobResult(error=trouble_of(part)))
                     continue
                 source = stores.sources[part.number]
                 jobs.append(
@@ -379,7 +387,7 @@ class Verifier:
                         self._cipher,
                     )
                 )
-            results = [*self._run(jobs, meta, listener), *untold]
+            results = [*self._run(jobs, meta, listener), *not_compared]
         found = add_up(Count(result.differing, result.differences) for result in results)
         if chain is None:
             return replace(found, alone=why_alone), results
@@ -387,7 +395,7 @@ class Verifier:
         return add_up_chain(found, counted, chain.is_collected), results
 
     def _chain(self, name: str, meta: BackupMeta, against: Against) -> tuple[Chain | None, str]:
-        """The chain that an incremental backup ends; or why it can only be compared alone."""
+        """Return an incremental backup's chain, or None and the reason why it cannot be read."""
         if not meta.start_version:
             return None, ""
         chains = self._read_catalog().chains

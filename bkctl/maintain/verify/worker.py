@@ -1,4 +1,4 @@
-"""A worker process's side of verifying: opens storage and store once, then does its jobs."""
+"""Run verification jobs in a worker process, which opens the storage and the store only once."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Emit = Callable[[VerifyEvent], None]
 
 
 class _OpenedDatabase:
-    """The store of the job at hand."""
+    """Keeps the store of the current job open for later jobs."""
 
     def __init__(self) -> None:
         self._db_dir: Path | None = None
@@ -54,11 +54,11 @@ _database = _OpenedDatabase()
 
 
 class _Meter:
-    """Adds up what a job has checked, tells of it now and then, and ends a cancelled job."""
+    """Counts a job's progress, reports it periodically, and raises if the job is cancelled."""
 
     def __init__(self, emit: Emit, cancelled: Callable[[], bool]) -> None:
         self._emit, self._cancelled = emit, cancelled
-        self._told = time.monotonic()
+        self._reported_at = time.monotonic()
         self.kvs = self.plain_bytes = 0
 
     def advance(self, kvs: int, plain_bytes: int) -> None:
@@ -67,14 +67,14 @@ class _Meter:
         if self._cancelled():
             raise CancelledError(0)
         now = time.monotonic()
-        if now - self._told >= _REPORT_SECONDS:
-            self._told = now
+        if now - self._reported_at >= _REPORT_SECONDS:
+            self._reported_at = now
             self._emit(JobAdvanced(self.kvs, self.plain_bytes))
 
 
 def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Do one job; it ends in one JobResult, unless it is cancelled."""
-    # Reference counting frees all that the hot loop makes; the collector would only look on.
+    """Run one verification job and emit one JobResult, unless the job is cancelled."""
+    # Reference counting frees everything that the hot loop allocates, so cyclic GC only costs time.
     gc.disable()
     emit(JobStarted())
     meter = _Meter(emit, cancelled)

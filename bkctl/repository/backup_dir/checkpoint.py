@@ -1,4 +1,4 @@
-"""What of an unfinished backup is done: records of finished ranges, beside its files.
+"""Read and write checkpoints: records of the ranges that an unfinished backup has completed.
 
     <backup>/checkpoint/<sha256 of the record>.json
         {"ranges": [{"region_id", "epoch_version", "start_key", "end_key",
@@ -9,14 +9,15 @@
                      "as_of": [counts], "unchanged": true, "content", "takes_all": true,
                      "newest_ts"}]}
 
-A record is written when the files of its ranges are saved, so a range counts as finished once it is
-there; small ranges share one. Keys, hashes and IVs are hexadecimal. Records are removed once the
-backup is published. Those of a part of a backup lie in a folder of its own, and say as of which
-state of its region's replica a range is. An `unchanged` range has no files, as its base has them.
+A record is written after the files of its ranges are saved, so a range is finished once its record
+exists. Small ranges share a record. Keys, hashes and IVs are hexadecimal. Records are removed when
+the backup is finalized. A per-store backup keeps its records in its own directory, with the state
+of the Region replica that each range was read from (`as_of`). An `unchanged` range has no files,
+because the base backup has its data.
 
-A record may also be of one range alone: its fields without "ranges" around them, in a file named
-after the SHA-256 of the range's raw start key. Such ones are read, and kept as they are. Who wrote
-them may have read the store without its raft log.
+An older form holds a single range without the "ranges" wrapper, in a file named after the SHA-256
+of the range's raw start key. Such records are read and left unchanged. The run that wrote them may
+have read the store without its Raft log.
 """
 
 from __future__ import annotations
@@ -35,16 +36,16 @@ from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.storage.base import Storage, check_name, side_by_side
 
 _MAX_RECORD = 64 << 20
-# Those of the files of a range of 10 TiB.
+# Enough JSON values for the files of a 10 TiB range.
 _MAX_VALUES = 1 << 20
-# Ranges share a record while they have so many files at most.
+# Ranges share a record up to this number of files.
 _SHARED_FILES = 1024
 
 
 class CheckpointRecord(Struct, frozen=True):
-    """Where a range was found recorded: the object's name, and how many ranges it tells of.
+    """The checkpoint object that a range was read from: its name and its number of ranges.
 
-    `is_alone` is for one in the form without "ranges".
+    `is_alone` marks the older form without the "ranges" wrapper.
     """
 
     name: str
@@ -53,11 +54,11 @@ class CheckpointRecord(Struct, frozen=True):
 
 
 class FinishedRange(Struct, frozen=True, omit_defaults=True):
-    """A range that is saved: raw user keys `[start_key, end_key)`, and its files.
+    """A range that has been saved: raw user keys `[start_key, end_key)` and their files.
 
-    One that `takes_all` needs nothing of the backup's base, though it may have no files.
-    `newest_ts` is the newest commit that its run had seen by then; 0 if none, or nobody tells.
-    `record` is where it was read, and not written down.
+    With `takes_all`, the range does not depend on the base backup, even if it has no files.
+    `newest_ts` is the newest commit timestamp that the run had seen, or 0 if none or unknown.
+    `record` is the checkpoint that it was read from, and is not stored.
     """
 
     region_id: Count
@@ -84,7 +85,7 @@ def write_checkpoints(
     finished: Iterable[FinishedRange],
     folder: str = CHECKPOINT_FOLDER,
 ) -> set[str]:
-    """Record finished ranges, and give the records' names in the storage; may be repeated."""
+    """Write checkpoints for finished ranges and return their object names. This is idempotent."""
 
     def write(ranges: list[FinishedRange]) -> str:
         data = encode(_Ranges(tuple(replace(each, record=None) for each in ranges)))
@@ -92,11 +93,11 @@ def write_checkpoints(
         storage.write(name, data)
         return name
 
-    return set(map(write, _shared(finished)))
+    return set(map(write, _group_into_records(finished)))
 
 
-def _shared(finished: Iterable[FinishedRange]) -> Iterator[list[FinishedRange]]:
-    """The ranges, by records that are to tell of them."""
+def _group_into_records(finished: Iterable[FinishedRange]) -> Iterator[list[FinishedRange]]:
+    """Yield the ranges in groups, one group per checkpoint record."""
     ranges: list[FinishedRange] = []
     files = 0
     for each in finished:
@@ -115,29 +116,30 @@ def keep_checkpoints(
     kept: Iterable[FinishedRange],
     folder: str = CHECKPOINT_FOLDER,
 ) -> set[str]:
-    """The names of records that tell of the ranges `kept`, as they were read, and of no others.
+    """Return the names of checkpoint records that contain exactly the `kept` ranges.
 
-    All that one had beside these will be done again: what is left of it is written anew.
+    If a record also contains ranges that must be redone, its kept ranges are written to a new
+    record.
     """
     by_record: dict[CheckpointRecord | None, list[FinishedRange]] = {}
     for each in kept:
         by_record.setdefault(each.record, []).append(each)
     names: set[str] = set()
-    parted: list[FinishedRange] = []
+    to_rewrite: list[FinishedRange] = []
     for record, own in by_record.items():
         if record is not None and record.ranges == len(own):
             names.add(record.name)
         else:
-            parted += own
-    return names | write_checkpoints(storage, backup_name, parted, folder)
+            to_rewrite += own
+    return names | write_checkpoints(storage, backup_name, to_rewrite, folder)
 
 
 def read_checkpoints(
     storage: Storage, backup_name: str, folder: str = CHECKPOINT_FOLDER
 ) -> list[FinishedRange]:
-    """Read all records of a backup: their ranges in key order.
+    """Read all checkpoints of a backup and return the finished ranges in key order.
 
-    A record that cannot be understood is passed over: its ranges will be done again.
+    An invalid record is skipped, so its ranges are backed up again.
     """
     names = [info.name for info in storage.list(f"{backup_name}/{folder}")]
     records = side_by_side(lambda name: _read(storage, name), names)
@@ -170,6 +172,6 @@ def _file_name(named_after: bytes) -> str:
 
 
 def remove_checkpoints(storage: Storage, backup_name: str, folder: str = CHECKPOINT_FOLDER) -> None:
-    """Remove all records of a backup, or all that is in another folder of it."""
+    """Remove all checkpoints of a backup, or all objects in its subdirectory `folder`."""
     names = [info.name for info in storage.list(f"{backup_name}/{folder}")]
     storage.delete_all(names)

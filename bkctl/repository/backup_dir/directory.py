@@ -1,13 +1,14 @@
-"""One backup in a repository, from taking its name to the moment it counts; and all of them.
+"""Create, read and delete the directory of one backup, and list all such directories.
 
-    1. claim        backup.lock is created, which only one run can do
-    2. save_file    the SST files, as they are finished
-    3. publish      report.json, then backupmeta, each in one step; where the storage is to keep
-                    backups from deletion, the files are kept right before that
-    4. delete       backup.lock is marked; backupmeta goes first, backup.lock last
+    1. claim        create backup.lock, which only one run can do
+    2. save_file    save the SST files as they are finished
+    3. publish      write report.json, then backupmeta, each atomically; if object lock is
+                    configured, it is applied to the files just before backupmeta
+    4. delete       mark backup.lock, then delete backupmeta first and backup.lock last
 
-A folder with a backupmeta is a backup, whole; one without is unfinished and never taken for one,
-wherever the run was cut. backup.lock stays, as br's does: a name is used once.
+A directory with a backupmeta is a complete backup. A directory without one is unfinished and is
+never used, at whatever point the run was interrupted. As with br, backup.lock is kept, so that a
+name is used only once.
 """
 
 from __future__ import annotations
@@ -60,9 +61,10 @@ from bkctl.storage.stored import StoredObject, open_stored
 
 _MAX_LOCK_BYTES = 1 << 20
 _MAX_REPORT_BYTES = 1 << 30
-# Where a backupmeta names very many files, so many may be missing for each to be told by its name.
+# In a very large backup, up to this many missing files are reported individually.
 _MAX_MISSING = 1000
-# Set in backup.lock before a deletion begins: what is found without a backupmeta then is no run's.
+# Set in backup.lock before deletion starts, so that the remains are not mistaken for a resumable
+# run.
 DELETED_FIELD = "deleted"
 _SCHEMA_FILE = re.compile(r"backupmeta\.schema\.\d+")
 _SCHEMA_HEAD_BYTES = 256
@@ -70,9 +72,9 @@ _OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME})
 
 
 class StoredMeta(Struct, frozen=True):
-    """A backup's description, and the SHA-256 of backupmeta as it is stored.
+    """A backup's metadata and the SHA-256 of the stored backupmeta file.
 
-    `index_names` are the files beside backupmeta that hold parts of the description (version 1).
+    `index_names` are the additional metadata files of a version 1 backupmeta.
     """
 
     meta: BackupMeta
@@ -80,54 +82,54 @@ class StoredMeta(Struct, frozen=True):
     index_names: tuple[str, ...] = ()
 
     def damage(self, report: Report | None) -> str:
-        """What is wrong with the bytes, by the report that the backup has; empty if nothing is.
+        """Check backupmeta against the report's hash; return the problem, or "" if it is valid.
 
-        Nothing else tells of a flipped bit in a file's keys, or in a version's text.
+        No other check detects a flipped bit in a file's key range or in a version string.
         """
         if report is not None and report.backupmeta_sha256:
-            is_it = self.sha256 == report.backupmeta_sha256
-            return "" if is_it else f"its SHA-256 is not the one in {REPORT_NAME}"
+            matches = self.sha256 == report.backupmeta_sha256
+            return "" if matches else f"the file's SHA-256 does not match {REPORT_NAME}"
         if (
             is_own(self.meta.br_version)
             and hashlib.sha256(encode_meta(self.meta)).digest() != self.sha256
         ):
-            return "holds bytes that bkctl would not have written"
+            return "the file contains bytes that bkctl would not have written"
         return ""
 
 
 class BackupDir:
-    """The folder `name` of a repository. Methods raise StorageError where the storage fails."""
+    """The directory of one backup in a repository. Methods raise StorageError on I/O failure."""
 
     def __init__(self, storage: Storage, name: str) -> None:
-        """Raise UsageError for a name that cannot be a backup's; touches nothing."""
+        """Validate `name` without accessing the storage; raise UsageError if it is invalid."""
         check_backup_name(name)
         self.name = name
         self._storage = storage
 
     @property
     def where(self) -> str:
-        """The backup's place, for messages."""
+        """The repository URL and backup name, as a prefix for messages."""
         return f"{self._storage.url}: backup {self.name}"
 
     def object_name(self, file_name: str) -> str:
-        """Give the name under which the storage knows a file of this backup."""
+        """Return the storage object name of a file of this backup."""
         return f"{self.name}/{file_name}"
 
     def claim(self, info: bytes) -> None:
-        """Take the name for this run, for good; of any number of runs exactly one succeeds.
+        """Reserve the backup name permanently; only one of several concurrent runs succeeds.
 
-        `info` (JSON) tells whoever finds the folder unfinished who began it. Raises UsageError
-        where the name holds a backup, an unfinished one or anything else.
+        `info` (JSON) records who started the backup. Raise UsageError if the directory already
+        holds a finished or unfinished backup, or any other files.
         """
         present = {entry.name for entry in self.list_files()}
         if self.object_name(META_NAME) in present:
-            raise UsageError(f"{self.where} exists already; give another --name")
+            raise UsageError(f"{self.where} already exists; specify a different --name")
         if self.object_name(LOCK_NAME) in present:
             raise self._unfinished()
         if present:
             raise UsageError(
-                f"{self.where}: the folder holds files but no {LOCK_NAME} ({min(present)}); "
-                "give another --name, or move them away"
+                f"{self.where}: the directory has files (such as {min(present)}) but no "
+                f"{LOCK_NAME}; specify a different --name, or move the files away"
             )
         try:
             self._storage.create(self.object_name(LOCK_NAME), info)
@@ -136,14 +138,14 @@ class BackupDir:
 
     def _unfinished(self) -> UsageError:
         return UsageError(
-            f"{self.where} is unfinished: another run is writing it or was cut off; "
-            "give another --name, or take it up again with --resume"
+            f"{self.where} is unfinished: another run is writing it or was interrupted; specify a "
+            "different --name, or continue it with --resume"
         )
 
     def read_claim(self) -> bytes | None:
-        """Give what `claim` was told, None where nobody has claimed the name.
+        """Return the contents of backup.lock, or None if it does not exist.
 
-        Raises CorruptionError for what is too large to be that.
+        Raise CorruptionError if the file is implausibly large.
         """
         try:
             with open_stored(self._storage, self.object_name(LOCK_NAME), _MAX_LOCK_BYTES) as stored:
@@ -152,32 +154,32 @@ class BackupDir:
             return None
 
     def save_file(self, file_name: str, path: Path) -> None:
-        """Save a finished local file, which is consumed, as a file of this backup."""
+        """Move a finished local file into the backup under `file_name`."""
         if "/" in file_name or file_name in _OWN_NAMES:
-            raise StorageError(f"{self.where}: {file_name!a} cannot be a backup file's name")
+            raise StorageError(f"{self.where}: {file_name!a} is not a valid name for a backup file")
         self._storage.save_file(self.object_name(file_name), path)
 
     def write_index(self, file_name: str, data: bytes) -> None:
-        """Write a part of the description, before the backup is published."""
+        """Write a metadata index file; call this before the backup is finalized."""
         self._storage.write(self.object_name(file_name), data)
 
     def remove_index(self, file_names: Iterable[str]) -> None:
-        """Remove such parts again, as nothing will name them."""
+        """Remove metadata index files that backupmeta will not refer to."""
         self._storage.delete_all(self.object_name(name) for name in file_names)
 
     def write_report(self, report: Report) -> None:
-        """Write report.json alone, for a run that publishes nothing."""
+        """Write only report.json, for a run that does not finalize the backup."""
         self._storage.write(self.object_name(REPORT_NAME), report.to_json())
 
     def publish(
         self, meta: BackupMeta, report: Report, check: Callable[[], None] = lambda: None
     ) -> Report:
-        """Make this a backup: report.json, then backupmeta, last and in one step.
+        """Finalize the backup by writing report.json and then, atomically, backupmeta.
 
-        `check` is called between the two, to raise if this run may not publish any more.
-        Return the report as it is stored, with backupmeta's hash. Before that, every file that
-        `meta` names must be there at its size and `meta` must read back as it is, or StorageError
-        or CorruptionError is raised and nothing is published. Signals change nothing from then on.
+        Return the stored report, which includes the hash of backupmeta. `check` is called between
+        the two writes and raises if the run may no longer finalize. Raise StorageError or
+        CorruptionError, without finalizing, if a file in `meta` is missing or has the wrong size,
+        or if the encoded `meta` cannot be read back. Signals are ignored from the last write on.
         """
         data = encode_meta(meta)
         written = StoredObject.of_bytes(data)
@@ -189,15 +191,15 @@ class BackupDir:
         self.write_report(report)
         check()
         self._retain_files(meta, check)
-        # Nothing may follow: what fails after this line fails a backup that counts.
+        # This must be the last step: a later failure would report a valid backup as failed.
         with interrupts.settling():
             self._storage.create_retained(self.object_name(META_NAME), data)
         return report
 
     def publish_copy(self, data: bytes, check: Callable[[], None]) -> None:
-        """Make this a copy of the backup whose backupmeta is `data`, all else of it being here.
+        """Finalize a copied backup by writing `data` as its backupmeta.
 
-        `check` and errors as for `publish`.
+        All other files must already be present. See `publish` for `check` and the errors.
         """
         written = decrypt_meta(StoredObject.of_bytes(data), self._storage.meta_cipher)
         meta = read_meta(written, f"{self.where}: {META_NAME} to be written", self.open_index)
@@ -208,20 +210,20 @@ class BackupDir:
         self._storage.create_retained(self.object_name(META_NAME), data)
 
     def _retain_files(self, meta: BackupMeta, check: Callable[[], None]) -> None:
-        """Keep the backup's files from being deleted, if the storage is to do that.
+        """Apply object lock to the backup's files, if the storage is configured for it.
 
-        Not before, as what a run writes may have to go again.
+        This is not done earlier, because an unfinished run may need to delete its files.
         """
         if not self._storage.retains:
             return
         files = {self.object_name(file.name) for file in meta.files}
         side_by_side(self._storage.retain, files)
         check()
-        # Last, as whoever takes up a run that is cut off here replaces these.
-        side_by_side(self._storage.retain, self._notes())
+        # These come last, because a run that resumes after an interruption here replaces them.
+        side_by_side(self._storage.retain, self._auxiliary_files())
 
-    def _notes(self) -> list[str]:
-        """The report, and what of the description is beside backupmeta."""
+    def _auxiliary_files(self) -> list[str]:
+        """Return the object names of the report and the metadata index files."""
         passed = {self.object_name(name) for name in (LOCK_NAME, TAGS_NAME, META_NAME)}
         start = len(self.object_name(""))
         names = [info.name for info in self.list_files() if info.name not in passed]
@@ -237,29 +239,32 @@ class BackupDir:
                 raise failure(
                     self._storage.url,
                     name,
-                    f"{found} where a file of {file.size} bytes was saved; nothing is published",
-                    "check what else writes there",
+                    (
+                        f"{found}, but a file of {file.size} bytes was saved; the backup was not "
+                        "finalized"
+                    ),
+                    "check whether another process modifies the backup directory",
                 )
 
     def remove_unnamed(self, named: Collection[str]) -> None:
-        """Remove SST files that the published backup does not name: of workers that died."""
+        """Remove SST files that are not in `named`, such as those left by crashed workers."""
         own = {self.object_name(name) for name in named}
         found = [info.name for info in self.list_files() if info.name.endswith(".sst")]
         self._storage.delete_all(name for name in found if name not in own)
 
     def is_complete(self) -> bool:
-        """Whether this is a backup: whether its backupmeta is there."""
+        """Return whether the backup is finalized, that is, whether backupmeta exists."""
         return self._storage.stat(self.object_name(META_NAME)) is not None
 
     def read_meta(self) -> BackupMeta:
-        """Read what the backup consists of; errors as for `load_meta`."""
+        """Read the backup metadata. Raise as `load_meta` does."""
         return self.load_meta().meta
 
     def load_meta(self) -> StoredMeta:
-        """Read what the backup consists of, with the bytes that say so.
+        """Read the backup metadata, with the hash of backupmeta and the names of its index files.
 
-        Raises UsageError where there is no backup or an unfinished one, CorruptionError where its
-        description is damaged, a part of it is missing, or most of the files that it names are.
+        Raise UsageError if the backup does not exist or is unfinished. Raise CorruptionError if the
+        metadata is corrupt or incomplete, or if most of the files that it lists are missing.
         """
         index_names: list[str] = []
 
@@ -280,10 +285,9 @@ class BackupDir:
         return StoredMeta(without_idle_ivs(self.open_file, meta), sha256, names)
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
-        """Go through what the backup consists of, and hold nothing of it; see `meta_walk`.
+        """Stream the metadata entries to `sink`; return the header and the SHA-256 of backupmeta.
 
-        With it comes the SHA-256 of backupmeta.
-        Raises as `load_meta` does, whether files are there or not.
+        Raise as `load_meta` does, except that the presence of data files is not checked.
         """
         with self._open_meta() as (stored, plaintext):
             head = walk_meta(plaintext, f"{self.where}: {META_NAME}", sink, self.open_index)
@@ -313,7 +317,7 @@ class BackupDir:
                 what = f"is unfinished (it has no {META_NAME}) and cannot be used"
             else:
                 what = "does not exist"
-            raise UsageError(f"{self.where} {what}; see what there is with bkctl list") from None
+            raise UsageError(f"{self.where} {what}; run bkctl list to see the backups") from None
 
     def _is_encrypted_by_br(self) -> bool:
         """Distinguish an encrypted backupmeta from a corrupt one by the backup's other files."""
@@ -337,7 +341,10 @@ class BackupDir:
         """
         cipher = self._storage.meta_cipher
         if len(iv) not in (0, IV_SIZE):
-            raise CorruptionError(f"{self.where}: the IV of {file_name} has {len(iv)} bytes")
+            raise CorruptionError(
+                f"{self.where}: the encryption IV of {file_name} has {len(iv)} bytes instead "
+                f"of {IV_SIZE}"
+            )
         if iv and cipher is None:
             raise key_error(self.where, has_key=False)
         try:
@@ -349,9 +356,9 @@ class BackupDir:
             ) from None
 
     def read_report(self, *, figures_only: bool = False) -> Report | None:
-        """Read the last run's report; None where there is none, as in backups that br made.
+        """Read report.json; return None if it does not exist, as in backups taken by br.
 
-        `figures_only` passes over its long lists; see Report.
+        `figures_only` skips its long lists; see `Report.read`.
         """
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
@@ -361,7 +368,7 @@ class BackupDir:
             return None
 
     def list_files(self) -> tuple[ObjectInfo, ...]:
-        """List all objects of the folder, by their names in the storage."""
+        """List all objects in the backup directory, with their storage object names."""
         return tuple(self._storage.list(self.name))
 
     def list_own_files(self, listed: Collection[str] = ()) -> tuple[ObjectInfo, ...]:
@@ -401,19 +408,19 @@ class BackupDir:
         return {}
 
     def open_file(self, file_name: str, end: int = 0, size: int = 0) -> RandomReader:
-        """Open a file of the backup for reading; its last `end` bytes are read first.
+        """Open a backup file for reading, prefetching its last `end` bytes.
 
-        Of its `size` they are counted, if that is not 0. Raises NotFoundError.
+        `size` is the file's size, or 0 if unknown. Raise NotFoundError if the file is missing.
         """
         name = self.object_name(file_name)
         return self._storage.open_end(name, end, size) if end else self._storage.open(name)
 
     def delete(self) -> None:
-        """Remove the backup, its backupmeta first: cut off half-way it is unfinished, not broken.
+        """Delete the backup's files, starting with backupmeta. This is idempotent.
 
-        The lock says before all that what is left is to be deleted, and goes last, so that nobody
-        takes the name or the rest up meanwhile. May be repeated. Files that are not the backup's
-        stay.
+        An interrupted deletion leaves an unfinished backup instead of a corrupt one. backup.lock is
+        marked first and deleted last, so that no other run reuses the name or resumes the backup.
+        Files that are not part of the backup are kept.
         """
         lock, files = self.object_name(LOCK_NAME), self.list_deletable_files()
         self._mark_deleted(lock)
@@ -430,10 +437,11 @@ class BackupDir:
 
 
 class BackupEntry(Struct, frozen=True):
-    """One folder of a repository; `modified` (unix seconds) is its backupmeta's or lock's time.
+    """A directory in a repository, as found by `list_backups`.
 
-    Only a `complete` one is a backup. `claimed` tells whether a run has left its lock there;
-    a folder that is neither complete nor claimed is perhaps no backup's at all.
+    It is `complete` if it has a backupmeta, and `claimed` if it has a backup.lock; with neither, it
+    may not be a backup. `modified` is the time of backupmeta, or else of backup.lock, in Unix
+    seconds.
     """
 
     name: str
@@ -443,9 +451,9 @@ class BackupEntry(Struct, frozen=True):
 
 
 def list_backups(storage: Storage) -> list[BackupEntry]:
-    """List a repository's folders by name, unfinished ones included, without reading any of them.
+    """List the finished and unfinished backups of a repository without reading their files.
 
-    Folders whose names cannot be a backup's are passed over.
+    Directories with invalid backup names are skipped.
     """
     entries = []
     for name in storage.list_folders():

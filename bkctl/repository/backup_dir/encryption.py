@@ -1,12 +1,12 @@
-"""Encrypted files of a backup: telling them from plain ones, a wrong key from damage; reading them.
+"""Detect and read encrypted backup files, and distinguish a wrong key from corruption.
 
-Each file's IV is in backupmeta (`cipher_iv`), its SHA-256 there is of the bytes as stored. TiKV
-gives files an IV whether it encrypts them or not, so that of itself it says nothing.
+backupmeta has each file's IV (`cipher_iv`) and the SHA-256 of its stored bytes. TiKV assigns an IV
+even to unencrypted files, so an IV alone does not prove encryption.
 
-    written by          cipher_iv   a file's end     so it is
-    bkctl               yes         -                encrypted
-    TiKV, without key   yes         an SST file's    plain
-    TiKV, with a key    yes         another          encrypted, if the file is whole
+    written by          cipher_iv   file ends with     conclusion
+    bkctl               yes         -                  encrypted
+    TiKV, without key   yes         SST magic number   plaintext
+    TiKV, with a key    yes         other bytes        encrypted, if its SHA-256 matches
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ _CHUNK = 1 << 20
 
 
 def without_idle_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
-    """The description with a `cipher_iv` only where a file is encrypted, as all else takes it.
+    """Return `meta` with `cipher_iv` cleared if the files are not actually encrypted.
 
-    Where no file is there and whole, they count as plain: br encrypts backupmeta with them.
+    If no valid file is available to test, assume plaintext: br would have encrypted backupmeta too.
     """
     if is_own(meta.br_version):
         return meta
@@ -63,9 +63,9 @@ def _are_encrypted(open_file: OpenFile, files: Iterable[BackupFile]) -> bool:
 
 
 def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) -> RandomReader:
-    """A reader of what `file` holds, whether it is encrypted or not.
+    """Return a reader of the file's plaintext, decrypting it if it is encrypted.
 
-    Raises UsageError without a key, CorruptionError for an IV that is none.
+    Raise UsageError if the key is missing, and CorruptionError if the IV is invalid.
     """
     if not file.cipher_iv:
         return reader
@@ -84,10 +84,10 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
 def check_key(
     where: str, open_file: OpenFile, files: Iterable[BackupFile], cipher: Cipher | None
 ) -> None:
-    """Raise UsageError unless `cipher` can be the key of all the files that are encrypted.
+    """Raise UsageError if files are encrypted and `cipher` is missing or has the wrong key.
 
-    A file that is whole and does not decrypt to an SST file tells a wrong key; of damaged ones
-    nothing is said here.
+    The key is wrong if a file with a valid SHA-256 does not decrypt to an SST file. Corrupt files
+    are ignored here.
     """
     encrypted = [file for file in files if file.cipher_iv]
     if not encrypted:
@@ -101,16 +101,15 @@ def check_key(
                     return
                 if _sha256(reader) == file.sha256:
                     raise UsageError(
-                        f"{where}: {file.name} is whole, but is no SST file when "
-                        "decrypted: the key or the method is wrong; check --crypter.method and "
-                        "--crypter.key"
+                        f"{where}: cannot decrypt {file.name}: the key or the method is wrong "
+                        "(the file itself is intact); check --crypter.method and --crypter.key"
                     )
         except (CorruptionError, NotFoundError):
             continue
 
 
 def _smallest(files: Iterable[BackupFile]) -> list[BackupFile]:
-    """Those that are tried: the least that there is to read."""
+    """Return the few smallest files, which are the cheapest to test."""
     return heapq.nsmallest(_TRIED_FILES, files, key=lambda file: file.size)
 
 
@@ -128,6 +127,6 @@ def _sha256(reader: RandomReader) -> bytes:
 
 def _no_key(where: str) -> UsageError:
     return UsageError(
-        f"{where} is encrypted; give its key with --crypter.method and --crypter.key or "
+        f"{where} is encrypted; specify its key with --crypter.method and --crypter.key or "
         "--crypter.key-file"
     )

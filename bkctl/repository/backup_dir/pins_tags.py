@@ -1,10 +1,10 @@
-"""What people have marked a backup with: that it is pinned, and tags.
+"""Read and change the pin and the tags of a backup.
 
     <backup name>/tags.json    {"pinned": true, "tags": ["monthly"], "token": "9f3c..."}
 
-It lies beside backupmeta and never in it, as a published backup does not change, and br passes over
-it. Whoever changes it exchanges what was read, so that of two changes at once both count; the token
-makes each content another one. A backup without marks has no such object.
+They are stored in their own file, which br ignores, because a finalized backupmeta never changes.
+Updates use compare-and-swap, so that concurrent changes are not lost; the random token makes every
+version distinct. A backup without a pin or tags has no such file.
 """
 
 from __future__ import annotations
@@ -29,23 +29,24 @@ _TRIES = 20
 
 
 class Marks(Struct, frozen=True):
-    """A backup's marks; `tags` are sorted, and each is there once."""
+    """A backup's pin and tags; `tags` are sorted and unique."""
 
     is_pinned: bool = field(name="pinned")
     tags: tuple[str, ...]
 
 
 NO_MARKS = Marks(False, ())
-# What cannot be read may have said so.
+# An unreadable tags.json may have contained a pin, so the backup is treated as pinned.
 UNREADABLE = Marks(True, ())
 
 
 def check_tag(tag: str) -> None:
-    """Refuse, with UsageError, what can be no tag."""
+    """Raise UsageError if `tag` is not a valid tag."""
     if not _is_tag(tag):
         shown = tag if len(tag) <= _MAX_TAG else tag[:_MAX_TAG] + "..."
         raise UsageError(
-            f"tag {shown!a} cannot be one; use up to {_MAX_TAG} characters without space or comma"
+            f"invalid tag {shown!a}; use 1 to {_MAX_TAG} printable characters without spaces or "
+            "commas"
         )
 
 
@@ -58,25 +59,27 @@ def _is_tag(tag: str) -> bool:
 
 
 def read_marks(storage: Storage, backup_dir: BackupDir) -> Marks:
-    """What a backup is marked with. Raises CorruptionError for what cannot be read as that."""
+    """Read a backup's pin and tags. Raise CorruptionError if tags.json is invalid."""
     data = _read(storage, backup_dir)
     return NO_MARKS if data is None else _parse(data, f"{backup_dir.where}: {TAGS_NAME}")
 
 
 def changed(before: Marks, change: Callable[[Marks], Marks], where: str) -> Marks:
-    """What `change` makes of marks. Raises UsageError for too many tags."""
+    """Return `change(before)`. Raise UsageError if the result has too many tags."""
     after = change(before)
     if len(after.tags) > MAX_TAGS:
-        raise UsageError(f"{where}: would have more than {MAX_TAGS} tags")
+        raise UsageError(
+            f"{where}: cannot add the tags: the backup would have more than {MAX_TAGS} tags"
+        )
     return after
 
 
 def change_marks(
     storage: Storage, backup_dir: BackupDir, change: Callable[[Marks], Marks]
 ) -> Marks:
-    """Replace a backup's marks by what `change` makes of them, perhaps more than once; give those.
+    """Update a backup's pin and tags with `change`, retrying on conflict, and return the result.
 
-    Marks that cannot be read count as a pin. Raises UsageError for too many tags, StorageError.
+    An unreadable tags.json counts as a pin. Raise UsageError for too many tags, or StorageError.
     """
     name = backup_dir.object_name(TAGS_NAME)
     for _ in range(_TRIES):
@@ -96,7 +99,9 @@ def change_marks(
             else:
                 storage.exchange(name, data, None if after == NO_MARKS else _encode(after))
             return after
-    raise failure(storage.url, name, "is changed by others all the time", "try again")
+    raise failure(
+        storage.url, name, "cannot be updated because other processes keep changing it", "try again"
+    )
 
 
 def _read(storage: Storage, backup_dir: BackupDir) -> bytes | None:
@@ -116,4 +121,6 @@ def _parse(data: bytes, where: str) -> Marks:
         marks = decode(data, Marks)
         if len(marks.tags) <= MAX_TAGS and all(map(_is_tag, marks.tags)):
             return Marks(marks.is_pinned, tuple(sorted(set(marks.tags))))
-    raise CorruptionError(f"{where}: tells no marks; the backup counts as pinned")
+    raise CorruptionError(
+        f"{where}: the pin and tags cannot be parsed; the backup is treated as pinned"
+    )

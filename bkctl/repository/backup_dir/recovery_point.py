@@ -1,13 +1,13 @@
-"""Complete through: up to which timestamp all that a cluster acknowledged is there, key by key.
+"""Track the recovery point of each key range: the timestamp up to which no write is missing.
 
-    backup     keys   since  through      what is restored from them is complete through
+    backup     keys   start  through      recovery points after restoring
     full       A B    0      10           A 10   B 10
-    incr 1     A      10     20           A 20   B -        B is no longer what it was at 20
+    incr 1     A      10     20           A 20   B -      B's state at 20 is unknown
     incr 2     A      20     - (unknown)  A -    B -
-    incr 3     A B    0      40           A 40   B 40       taken in full: nothing before matters
+    incr 3     A B    0      40           A 40   B 40     full data: earlier backups don't matter
 
-Whatever makes a backup less than what it seems lowers this, and nothing else: whether it can be
-built on, is the newest, or may take another one's place is asked here.
+Every reason why a backup may be incomplete is expressed as a lower recovery point. It alone decides
+whether a backup can be a base, counts as the newest, or can replace another backup.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
 
 
 class Through(Struct, frozen=True):
-    """For sets of keys that lie apart, the TSO that they are complete through; newest first.
+    """Disjoint key sets with their recovery points (TSOs), newest first.
 
-    Keys that are in none are complete through no time.
+    Keys that are in none of the sets have no recovery point.
     """
 
     parts: tuple[tuple[int, KeySet], ...] = ()
 
     @classmethod
-    def of(cls, told: Iterable[tuple[int, KeySet]]) -> Through:
-        """Put sets together; of a key that is in several, the least counts."""
+    def of(cls, entries: Iterable[tuple[int, KeySet]]) -> Through:
+        """Combine (recovery point, keys) entries; a key in several entries gets the lowest one."""
         by_time: dict[int, KeySet] = {}
-        for ts, keys in told:
+        for ts, keys in entries:
             by_time[ts] = by_time.get(ts, NO_KEYS) | keys
         parts: list[tuple[int, KeySet]] = []
         known = NO_KEYS
@@ -49,21 +49,21 @@ class Through(Struct, frozen=True):
 
     @property
     def keys(self) -> KeySet:
-        """All keys that are complete through some time."""
+        """All keys that have a recovery point."""
         return self.since(1)
 
     def since(self, ts: int) -> KeySet:
-        """The keys that are complete through `ts` at least."""
+        """Return the keys whose recovery point is at or after `ts`."""
         return KeySet.of(r for at, keys in self.parts if at >= ts for r in keys.ranges)
 
     def least(self, keys: KeySet = ALL_KEYS) -> int:
-        """What all of some keys are complete through; 0 if any of them is not."""
+        """Return the lowest recovery point of `keys`, or 0 if any key has none."""
         if not keys or keys - self.keys:
             return 0
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
     def told(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
-        """What a backup covers, with what of it is complete through when."""
+        """Split the `covered` ranges by recovery point and return them with `through` set."""
         found: list[CoveredKeys] = []
         for each in covered:
             rest = KeySet((each.keys,))
@@ -75,40 +75,40 @@ class Through(Struct, frozen=True):
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
     def after(self, covered: Iterable[CoveredKeys]) -> Through:
-        """What a restored state is complete through once a backup is put over it."""
+        """Return the recovery points after restoring a backup of `covered` over this state."""
         by_window: dict[tuple[int, int], list[CoveredKeys]] = {}
         for each in covered:
-            # What was compared goes with its base, whatever that lacks.
+            # A range that was compared with the base also has all data that the base was missing.
             start_ts = 0 if each.is_compared else each.start_ts
             by_window.setdefault((start_ts, each.through or 0), []).append(each)
-        told = []
+        entries = []
         for (start_ts, through), own in by_window.items():
             keys = KeySet.of(each.keys for each in own)
             if start_ts:
-                # Nothing may be between what was there and where this begins.
+                # There must be no gap between the previous recovery point and this backup's start.
                 baseless = keys - self.since(start_ts)
-                told.append((0, baseless))
+                entries.append((0, baseless))
                 keys = keys - baseless
-            told.append((through, keys))
-        return Through.of(told)
+            entries.append((through, keys))
+        return Through.of(entries)
 
 
 NOT_COMPLETE = Through()
 
 
 def told_through(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:
-    """What a backup that does not say so itself is complete through; 0 where nobody can tell.
+    """Infer the recovery point of a backup that does not record one; return 0 if it is unknown.
 
-    `is_own` is whether bkctl made it: what br leaves has no report.
+    `is_own` says whether bkctl took the backup; backups taken by br never have a report.
     """
     if report is None:
         return 0 if is_own else end_ts
-    if report.minority or report.lost or any(map(_tells_of_ignored_log, report.notes)):
+    if report.minority or report.lost or any(map(_reports_unread_raft_log, report.notes)):
         return 0
     if report.started_at and is_ahead(end_ts, report.started_at):
         return max(0, compose(max(0, int(report.started_at * 1000))) - IN_FLIGHT)
     return end_ts
 
 
-def _tells_of_ignored_log(note: str) -> bool:
+def _reports_unread_raft_log(note: str) -> bool:
     return note.startswith("the raft log was not read")

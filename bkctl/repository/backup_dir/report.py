@@ -1,4 +1,4 @@
-"""A run's report: what `backup --json` prints and every backup keeps as report.json.
+"""The report of a backup run, which `backup --json` prints and report.json stores.
 
     {"name", "status": "ok|partial|failed|cancelled", "mode": "txn|raw", "start_ts", "end_ts",
      "store_id", "cluster_id", "ranges": {"total", "done", "failed", "skipped"}, "files",
@@ -9,7 +9,7 @@
      "complete_through",
      "uncovered": [{"start_key", "end_key", "region_id", "reason"}...],
      "lost": [the same...],
-     "replicas": [see `replica`...], "minority": [region ids...], "notes": [texts...],
+     "replicas": [see `report_replica`...], "minority": [region ids...], "notes": [texts...],
      "storage", "started_at", "codec", "resumed", "base", "base_end_ts", "base_sha256",
      "merged_from": [names...], "merged_sha256",
      "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed"}...],
@@ -17,27 +17,30 @@
      "sequences": [{"store_id", "sequence"}...],
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
-     "pace": see `pace`,
+     "pace": see `report_throughput`,
      "backupmeta_sha256"}
 
-Keys are upper-case hexadecimal of raw user keys, timestamps TSOs, sizes bytes, `started_at` RFC
-3339 in UTC. Readers skip fields they do not know; those from `covered` on may be missing. `covered`
-are the keys that the backup covers, 0 being in full; `uncovered` those it was asked for and does
-not; without `covered`, nobody wrote it down. `through` is the timestamp up to which all that the
-cluster acknowledged of them is there, 0 where nobody can tell
-(`bkctl.repository.backup_dir.recovery_point`); `complete_through` is the same of all that is
-restored from the backup, and 0 if any is missing. `lost` are those that damage of the store cost:
-one that lacks any is `partial`, and still published where that was asked for. `replicas` tell of
-each region that was read what is known of its replica. `minority` are regions of which fewer than a
-majority of voters were available: what they lack, nobody knows. `notes` are for people. Decided
-locks are those of transactions whose end the store knew: `commit_ts` is null if rolled back. Those
-`presumed` are of transactions that nobody can end any more, as the cluster is dead. `merged_from`
-names the backups that a merged one was made of, oldest first; the last one's backupmeta had
-`merged_sha256`. `lineages` and `contents` tell the next backup what has come into the stores since.
-`parts` are there where machines took a backup together: when each store was pinned, and what it did
-of the whole. `pace` is of the run that published; what runs before it finished is not in it.
-`backupmeta_sha256` (64 hex digits) is there once a backup is published: nothing else vouches for
-the bytes of backupmeta.
+Keys are raw user keys in upper-case hexadecimal, timestamps are TSOs, sizes are bytes, and
+`started_at` is RFC 3339 in UTC. Readers skip unknown fields. The fields from `covered` on are
+optional:
+
+    covered            the key ranges in the backup, if recorded; `start_ts` 0 means full data
+    through            a range's recovery point, 0 if unknown (see `recovery_point`)
+    complete_through   the recovery point of the entire restore; 0 if any data is missing
+    uncovered          requested key ranges that are not in the backup
+    lost               key ranges lost to store corruption; the backup is then `partial`, and
+                       is finalized only if that was requested
+    replicas           the state of the replica of each Region that was read
+    minority           Regions read without a Raft quorum, which may be missing writes
+    notes              human-readable remarks
+    decided_locks      resolved transaction locks; `commit_ts` is null for a rollback, and
+                       `presumed` means that the outcome was inferred as the cluster is offline
+    merged_from        the source backups of a merge, oldest first
+    merged_sha256      the hash of the last source backup's backupmeta
+    lineages, contents the state from which the next backup detects changes in the stores
+    parts              for per-store backups: each store's snapshot time, ranges and files
+    pace               the throughput of the final run, excluding runs that it resumed
+    backupmeta_sha256  64 hex digits, set on finalizing; the only checksum of backupmeta
 """
 
 from __future__ import annotations
@@ -69,7 +72,7 @@ MODES = frozenset({"txn", "raw"})
 
 _CRC_DIGITS = 16
 _SHORT_LIST = 64 << 10
-# What every report has, though a run may have ended before there was anything to count.
+# Fields that every report has, even if the run ended before anything was counted.
 _NEEDED = (
     *("store_id", "cluster_id", "ranges", "files", "total_kvs", "total_bytes", "crc64xor", "size"),
     "seconds",
@@ -77,7 +80,7 @@ _NEEDED = (
 
 
 class RangeCounts(Struct, frozen=True):
-    """How many ranges were planned, are saved, failed, and how many regions were left out."""
+    """The numbers of planned, saved and failed ranges, and of skipped Regions."""
 
     total: Count
     done: Count
@@ -86,7 +89,7 @@ class RangeCounts(Struct, frozen=True):
 
 
 class RangeError(Struct, frozen=True):
-    """Why a range failed: raw user keys, `kind` one of `bkctl.errors.KINDS`, one line of text."""
+    """The error of a failed range; keys are raw user keys and `kind` is in `bkctl.errors.KINDS`."""
 
     region_id: Count
     start_key: Hex
@@ -96,7 +99,9 @@ class RangeError(Struct, frozen=True):
 
 
 class PartNote(Struct, frozen=True):
-    """What one store did of a backup that several took; `pinned_at` is in unix seconds."""
+    """One store's share of a distributed backup; `pinned_at` is its snapshot
+    time (Unix seconds).
+    """
 
     store_id: Count
     host: str
@@ -106,7 +111,7 @@ class PartNote(Struct, frozen=True):
 
 
 class StoreLineage(Struct, frozen=True):
-    """What the store with this id was when it was pinned."""
+    """The state of a store's file history at the time of its store snapshot."""
 
     store_id: Count
     lineage: Lineage
@@ -120,14 +125,14 @@ class StoreSequence(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """How a run went; `files` counts SST files, `size` is theirs in bytes as stored.
+    """The outcome of a backup run; `files` counts SST files and `size` is their stored bytes.
 
-    `total_bytes` counts raw user keys and values, `crc64xor` is over the same. `started_at` is in
-    unix seconds, 0 if not known; `gaps` are what no region of the map covered; `resumed`
-    ranges were finished by earlier runs. `base` names the backup that this one builds on, which
-    ended at `base_end_ts`, and whose backupmeta had `base_sha256`; `note` says how that came (not
-    kept). `complete_through` is None where nobody wrote it down. `backupmeta_sha256` is empty while
-    there is no backupmeta.
+    `total_bytes` and `crc64xor` cover the raw user keys and values. `started_at` is in Unix
+    seconds, 0 if unknown. `gaps` are key ranges without a Region in the Region map. `resumed`
+    counts ranges finished by earlier runs. `base`, `base_end_ts` and `base_sha256` are the base
+    backup's name, end timestamp and backupmeta hash; `note`, which is not stored, explains the
+    choice of base. `complete_through` is the recovery point, or None if it was not recorded.
+    `backupmeta_sha256` is empty until the backup is finalized.
     """
 
     name: str
@@ -180,11 +185,11 @@ class Report(Struct, frozen=True):
 
     @property
     def is_published(self) -> bool:
-        """Whether there is a backup: a whole one, or one that lacks what was lost."""
+        """Whether the run finalized a backup, either complete or partial."""
         return self.status == "ok" or bool(self.backupmeta_sha256)
 
     def to_json_dict(self) -> dict[str, object]:
-        """Give the report as the JSON object of the module's text."""
+        """Return the report as the JSON object described in the module docstring."""
         document: dict[str, object] = {
             "name": self.name,
             "status": self.status,
@@ -241,7 +246,7 @@ class Report(Struct, frozen=True):
         return document
 
     def _coverage(self) -> dict[str, object]:
-        """What was covered, and from where; nothing where nobody wrote it down."""
+        """Return the JSON fields for key coverage and replicas; empty if coverage is unrecorded."""
         if self.covered is None:
             return {}
         document: dict[str, object] = {
@@ -261,27 +266,27 @@ class Report(Struct, frozen=True):
         return document
 
     def to_json(self) -> bytes:
-        """Give the JSON document, indented for people."""
+        """Return the report as indented JSON."""
         return json.dumps(self.to_json_dict(), indent=2, ensure_ascii=False).encode() + b"\n"
 
     @classmethod
     def from_json(cls, data: bytes, source: str) -> Report:
-        """Read a report; `source` says in errors where it comes from. Raises CorruptionError."""
+        """Parse a report; `source` names it in errors. Raise CorruptionError if it is invalid."""
         return cls.read(ByteStream(read_bytes(data), 0, len(data)), source)
 
     @classmethod
     def read(cls, stream: ByteStream, source: str, *, figures_only: bool = False) -> Report:
-        """Read a report that comes in pieces.
+        """Parse a report from a stream.
 
-        With `figures_only`, lists that are long are passed over, and left empty, as reports of very
-        many ranges are large: nothing may be decided by the lists of such a report.
+        With `figures_only`, long lists are skipped and left empty, because reports with many ranges
+        are large. Do not base decisions on the lists of such a report.
         """
         list_bytes = _SHORT_LIST if figures_only else stream.end
         return read_struct(stream, cls, source, list_bytes, _NEEDED, _nested)
 
 
 def _nested(entry: Any) -> Any:
-    """An entry as its struct has it: keys, or a lineage, are an object of their own there."""
+    """Nest a flat JSON entry's key range or lineage in its own object, as the struct expects."""
     if not isinstance(entry, dict):
         return entry
     return entry | {"keys" if "start_key" in entry else "lineage": entry}

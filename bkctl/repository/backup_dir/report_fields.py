@@ -1,4 +1,4 @@
-"""What a report has in a form of its own: times, checksums and hashes; and numbers of seconds."""
+"""Encode and decode the special field types of a report: times, durations and hashes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _MAX_FLOAT = 1.7976931348623157e308
 Number = Annotated[float, Meta(ge=-_MAX_FLOAT, le=_MAX_FLOAT)]
 """A finite number."""
 Duration = Annotated[float, Meta(ge=0, le=1e9)]
-"""A number of seconds that something can have taken."""
+"""A plausible duration in seconds."""
 
 
 def format_time(unix_seconds: float) -> str:
-    """Give a moment as RFC 3339 in UTC; 0 is not known, and empty."""
+    """Format Unix seconds as RFC 3339 in UTC; return "" for 0, which means unknown."""
     if not unix_seconds:
         return ""
     time = datetime.fromtimestamp(unix_seconds, timezone.utc)
@@ -25,7 +25,7 @@ def format_time(unix_seconds: float) -> str:
 
 
 def written(entry: object) -> dict[str, object]:
-    """An entry of a report's list: its keys are among its fields, in upper-case hexadecimal."""
+    """Convert a report list entry to a flat JSON object, with bytes in upper-case hexadecimal."""
     fields = to_builtins(entry, builtin_types=(bytes,))
     return {
         name: value.hex().upper() if isinstance(value, bytes) else value
@@ -40,18 +40,18 @@ def _time(text: object) -> float:
         raise ValueError("Expected a time")
     time = datetime.fromisoformat(text.replace("Z", "+00:00"))
     if time.tzinfo is None:
-        raise ValueError("a time without its zone")
+        raise ValueError("the time has no time zone")
     try:
-        # Of times at the ends of the calendar, some cannot be shown in UTC.
+        # Some times near the limits of the calendar cannot be represented in UTC.
         return datetime.fromtimestamp(time.timestamp(), timezone.utc).timestamp()
     except (OverflowError, OSError):
-        raise ValueError("no time") from None
+        raise ValueError("the time is out of range") from None
 
 
 def _sized(text: str, *sizes: int) -> bytes:
     digits = bytes.fromhex(text)
     if len(digits) not in sizes:
-        raise ValueError(f"{len(digits)} bytes")
+        raise ValueError(f"the hexadecimal value has an unexpected length of {len(digits)} bytes")
     return digits
 
 
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 else:
 
     class Time(metaclass=Written):
-        """An RFC 3339 time, in unix seconds; 0 where there is none."""
+        """An RFC 3339 time, decoded to Unix seconds; 0 if it is empty."""
 
         plain, read = float, _time
 
@@ -72,6 +72,6 @@ else:
         plain, read = int, lambda text: int.from_bytes(_sized(text, 8), "big")
 
     class Sha256(metaclass=Written):
-        """A SHA-256 in hexadecimal; empty where there is none."""
+        """A SHA-256 in hexadecimal, or an empty string if it is not recorded."""
 
         plain, read = bytes, lambda text: _sized(text, 0, 32)

@@ -1,9 +1,9 @@
-"""What a report says of a region's replica.
+"""The entry of a backup report that describes one Region replica.
 
     {"region_id", "replica": "complete|unknown|behind", "role", "applied", "commit", "last_index",
      "above", "store_id", "why"}
 
-`replica` tells whether it is known to have all that the cluster acknowledged.
+`replica` says whether the replica is known to have every write that the cluster acknowledged.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from bkctl.codec.json_struct import Count
 
 
 class ReplicaNote(Struct, frozen=True):
-    """What is known of a region's replica on this store: `complete`, `unknown` or `behind`.
+    """The state of the Region replica that was backed up: `complete`, `unknown` or `behind`.
 
-    `role` is its peer's (voter, learner…). Of the raft log, entries up to `applied` are in the
-    backup, those up to `commit` are known to be committed, and `above` lie above `applied`. If it
-    was chosen among several, `store_id` is its store, and `why` tells what for.
+    `role` is the peer's role, such as voter or learner. Raft log entries up to `applied` are in the
+    backup, those up to `commit` are known to be committed, and `above` counts the entries after
+    `applied`. If the replica was selected among several, `store_id` is its store and `why` the
+    reason.
     """
 
     region_id: Count

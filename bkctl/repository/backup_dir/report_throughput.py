@@ -1,13 +1,13 @@
-"""How fast a run went, as its report keeps it: a few kilobytes, however long it took.
+"""The throughput section of a backup report, a few kilobytes regardless of the run's length.
 
     "pace": {"step": 0.5, "bytes": [0, 1048576...],
              "slowest": [{"region_id", "start_key", "end_key", "regions", "total_kvs",
                           "total_bytes", "seconds": {"scan", "save"}}...]}
 
-`bytes` are the plain bytes (raw user keys and values) backed up in each step of so many seconds,
-from the run's begin on: those of a range are spread over the time that it took. `slowest` are the
-ranges that took longest, the longest first; `regions` counts those that were read as one. `save`
-goes on beside the scan of what follows.
+`bytes` has the uncompressed key and value bytes backed up in each interval of `step` seconds since
+the start; a range's bytes are spread over its duration. `slowest` lists the slowest ranges, slowest
+first; `regions` counts the Regions that were read together. `save` runs concurrently with the scan
+of the next range.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from bkctl.repository.backup_dir.report_fields import Duration, written
 
 
 class Took(Struct, frozen=True):
-    """Seconds of a range's scan, and of storing its files."""
+    """The seconds spent scanning a range and saving its files."""
 
     scan: Duration
     save: Duration
 
 
 class SlowRange(Struct, frozen=True):
-    """A range that took long; raw user keys."""
+    """The statistics of one of a backup's slowest ranges; keys are raw user keys."""
 
     region_id: Count
     start_key: Hex
@@ -38,18 +38,18 @@ class SlowRange(Struct, frozen=True):
 
     @property
     def seconds(self) -> float:
-        """How long it took in all."""
+        """The total seconds spent scanning and saving the range."""
         return self.took.scan + self.took.save
 
 
 class Pace(Struct, frozen=True):
-    """Plain bytes by steps of `step` seconds, and the slowest ranges."""
+    """A run's uncompressed bytes per interval of `step` seconds, and its slowest ranges."""
 
     step: Duration
     plain_bytes: tuple[Count, ...] = field(name="bytes")
     slowest: tuple[SlowRange, ...]
 
     def to_json_dict(self) -> dict[str, object]:
-        """Give the JSON object of the module's text."""
+        """Return the `pace` JSON object described in the module docstring."""
         slowest = list(map(written, self.slowest))
         return {"step": self.step, "bytes": list(self.plain_bytes), "slowest": slowest}

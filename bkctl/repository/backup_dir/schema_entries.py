@@ -81,7 +81,9 @@ class _EntryReader(Generic[_T]):
         where = f"{self._source}: index object {entry.name}"
         # An index that names a file twice may contain a cycle.
         if entry.name in self._seen or len(self._seen) == _MAX_OBJECTS or depth == _MAX_DEPTH:
-            raise CorruptionError(f"{where} is one too many")
+            raise CorruptionError(
+                f"{where} is listed twice, or exceeds the limit on index size or depth"
+            )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:
             yield from self._read_node(stored.whole(), stored.size, where, depth + 1)

@@ -1,9 +1,9 @@
-"""Which of br's commands an archive is laid out for; `docs/br.md` has what each of them wants.
+"""Determine which br restore command can read a backup; `docs/br.md` has their requirements.
 
-raw    is_raw_kv
-txn    is_txn_kv
-full   neither: tables of TiDB, which br and bkctl say the collations of
-none   neither, and no tables: transactional, as bkctl wrote it before it marked that
+raw    is_raw_kv is set
+txn    is_txn_kv is set
+full   neither is set: TiDB tables, with the collation setting recorded
+none   neither is set and there are no tables: transactional data from early bkctl releases
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _READS_BARE_DATABASES = "6.1"
 
 
 def is_own(br_version: str) -> bool:
-    """Whether bkctl wrote an archive, by what that says of its writer."""
+    """Return whether the `br_version` field of a backupmeta says that bkctl wrote it."""
     return br_version.startswith(_OWN_WRITER)
 
 
@@ -33,25 +33,26 @@ def is_by_br_of_tables(br_version: str, *, is_raw_kv: bool, is_txn_kv: bool) -> 
 
 
 def start_of(head: backup_pb2.BackupMeta) -> int:
-    """The timestamp after which an archive begins; 0 for a full one.
+    """Return a backup's start timestamp, which is 0 for a full backup.
 
-    br takes what begins at its own end for full, as its first versions wrote it.
+    Early br versions marked a full backup by setting the start equal to the end.
     """
     is_full = head.start_version == head.end_version and not is_own(head.br_version)
     return 0 if is_full else head.start_version
 
 
 def least_br(layout: str, *, has_bare_database: bool) -> str:
-    """The oldest version of br that reads an archive, if not every one does.
+    """Return the oldest br version that can read a backup, or "" if all versions can.
 
-    Older ones end at a database without tables: they read the table's JSON, and there is none.
+    Older versions fail on a database without tables, because they try to parse its empty table
+    JSON.
     """
     return _READS_BARE_DATABASES if layout == FULL and has_bare_database else ""
 
 
 def reader_of(layout: str, api_version: int, *, is_encrypted: bool, least: str = "") -> str:
-    """What of br reads an archive of this layout; `least` as `least_br` gives it."""
-    # br takes backupmeta for encrypted, too, and misjudges the regions of raw pairs of API V2.
+    """Describe the br command that restores this layout; `least` is the result of `least_br`."""
+    # br expects backupmeta to be encrypted too, and computes wrong Regions for API V2 RawKV data.
     is_tricky = is_encrypted or (layout == RAW and api_version == API_V2)
     since = f" of br {least} or newer" if least else ""
     hint = ", but see docs/br.md" if is_tricky and layout != NONE else ""
@@ -59,7 +60,7 @@ def reader_of(layout: str, api_version: int, *, is_encrypted: bool, least: str =
 
 
 def layout_of(head: backup_pb2.BackupMeta) -> str:
-    """The layout of an archive, by the small fields of its backupmeta."""
+    """Return a backup's layout, based on the header fields of its backupmeta."""
     if head.is_raw_kv:
         return RAW
     if head.is_txn_kv:

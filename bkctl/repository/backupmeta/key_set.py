@@ -1,8 +1,8 @@
-"""Sets of raw user keys, and which of them a backup covered: what chains are held together by.
+"""Sets of raw user keys, and records of the key ranges that a backup covers.
 
-A set is a row of intervals [start, end) in key order that neither overlap nor touch; an empty end
-is infinity. A key that a backup covered in full needs nothing older; one that it covered from a
-timestamp on needs a backup that covered it up to there.
+A set is a sorted sequence of intervals [start, end) that neither overlap nor touch; an empty end
+key is unbounded. A key that a backup covers in full needs no older backup. A key that it covers
+from a start timestamp needs a base backup that covers the key up to that timestamp.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ _Interval = tuple[bytes, bytes | None]
 
 
 class KeyRange(Struct, frozen=True):
-    """Raw user keys `[start_key, end_key)`; an empty end is infinity."""
+    """A range of raw user keys `[start_key, end_key)`; an empty end key is unbounded."""
 
     start_key: Hex
     end_key: Hex
 
 
 class CoveredKeys(Struct, frozen=True, omit_defaults=True):
-    """Keys that a backup covered, from the TSO `start_ts` on; 0 is in full.
+    """A key range that a backup covers from the TSO `start_ts` on; 0 means full data.
 
-    Of keys that are `compared`, it has whatever its base does not show, of any time. `through` is
-    the TSO up to which it has all that the cluster acknowledged of them: 0 where nobody can tell,
-    None where nobody wrote it down.
+    If `is_compared`, the backup has every difference from its base, regardless of timestamp.
+    `through` is the range's recovery point: 0 if unknown, None if not recorded.
     """
 
     keys: KeyRange
@@ -39,11 +38,11 @@ class CoveredKeys(Struct, frozen=True, omit_defaults=True):
 
 
 class Content(Struct, frozen=True, gc=False):
-    """Keys, and what tells all that they hold from anything else.
+    """A key range and a digest of its data.
 
-    Of raw pairs that is a hash (`bkctl.mvcc.entries.raw_digest`), of versions a sum
-    (`bkctl.mvcc.entries.key_digest`), and behind it, if that is known, what tells the store's files
-    that hold them (`bkctl.store.db.range_files`).
+    For RawKV data the digest is a hash (`bkctl.mvcc.entries.raw_digest`). For MVCC data it is a sum
+    (`bkctl.mvcc.entries.key_digest`), followed, if known, by a fingerprint of the store's files for
+    the range (`bkctl.store.db.range_files`).
     """
 
     keys: KeyRange
@@ -51,7 +50,7 @@ class Content(Struct, frozen=True, gc=False):
 
 
 class UncoveredKeys(Struct, frozen=True):
-    """Keys that a backup was asked for and did not cover; the region (0: none) and why."""
+    """A requested key range that is not in the backup, with its Region (0: none) and the reason."""
 
     keys: KeyRange
     region_id: Count
@@ -65,7 +64,7 @@ class KeySet(Struct, frozen=True):
 
     @classmethod
     def of(cls, ranges: Iterable[KeyRange]) -> KeySet:
-        """The keys of any ranges, which may overlap; those that hold nothing are passed over."""
+        """Return the union of `ranges`, which may overlap or be empty."""
         return cls(tuple(_ranges(_joined(sorted(_intervals(ranges), key=_start)))))
 
     def __bool__(self) -> bool:
@@ -87,7 +86,7 @@ class KeySet(Struct, frozen=True):
         )
 
     def within(self, keys: KeyRange) -> KeySet:
-        """What of it lies in a range; quick, however many ranges it has."""
+        """Return the intersection with a key range, using binary search."""
         first = max(0, bisect_right(self.ranges, keys.start_key, key=_range_start) - 1)
         last = len(self.ranges)
         if keys.end_key:
@@ -95,7 +94,7 @@ class KeySet(Struct, frozen=True):
         return KeySet(self.ranges[first:last]) & KeySet.of([keys])
 
     def has(self, keys: KeyRange) -> bool:
-        """Whether all of a range lies in the set; quick, however many ranges that has."""
+        """Return whether the set contains the entire key range, using binary search."""
         number = bisect_right(self.ranges, keys.start_key, key=_range_start) - 1
         if number < 0:
             return False
@@ -103,7 +102,7 @@ class KeySet(Struct, frozen=True):
         return not end or (bool(keys.end_key) and keys.end_key <= end)
 
     def meets(self, keys: KeyRange) -> bool:
-        """Whether any of a range lies in the set; quick, however many ranges that has."""
+        """Return whether the set overlaps the key range, using binary search."""
         end = len(self.ranges)
         if keys.end_key:
             end = bisect_left(self.ranges, keys.end_key, key=_range_start)
@@ -111,7 +110,7 @@ class KeySet(Struct, frozen=True):
         return bool(end) and (not last or last > keys.start_key)
 
     def __str__(self) -> str:
-        """The first of its ranges, for a line of text."""
+        """Format the first few ranges for a one-line message."""
         shown = [f"[{_shown(r.start_key)}, {_shown(r.end_key)})" for r in self.ranges[:_SHOWN]]
         more = len(self.ranges) - len(shown)
         return ", ".join(shown) + (f" and {more} more" if more else "")
@@ -147,7 +146,7 @@ def _ranges(intervals: Iterable[_Interval]) -> Iterator[KeyRange]:
 
 
 def _joined(intervals: Iterable[_Interval]) -> Iterator[_Interval]:
-    """What intervals in order of their starts add up to."""
+    """Yield the union of intervals that are sorted by start key."""
     current: _Interval | None = None
     for start, end in intervals:
         if current is None:
@@ -164,12 +163,12 @@ def _joined(intervals: Iterable[_Interval]) -> Iterator[_Interval]:
 
 
 def _without(intervals: Iterable[_Interval], holes: KeySet) -> Iterator[_Interval]:
-    """Disjoint intervals in order, without what lies in `holes`."""
+    """Yield the sorted, disjoint `intervals` with the keys in `holes` removed."""
     cuts = list(_intervals(holes.ranges))
     first = 0
     for begin, end in intervals:
         start: bytes | None = begin
-        while first < len(cuts) and _is_by(cuts[first][1], begin):
+        while first < len(cuts) and _ends_at_or_before(cuts[first][1], begin):
             first += 1
         number = first
         while start is not None and number < len(cuts):
@@ -184,5 +183,5 @@ def _without(intervals: Iterable[_Interval], holes: KeySet) -> Iterator[_Interva
             yield start, end
 
 
-def _is_by(end: bytes | None, key: bytes) -> bool:
+def _ends_at_or_before(end: bytes | None, key: bytes) -> bool:
     return end is not None and end <= key

@@ -1,4 +1,4 @@
-"""backupmeta: what a backup consists of, as TiDB's br writes and reads it.
+"""Encode and decode backupmeta, the backup metadata format of TiDB's br.
 
     backupmeta = protobuf BackupMeta (backup.proto)
 
@@ -8,8 +8,8 @@
                     data_files -> SST files
                     raw_ranges -> ranges of a raw backup
 
-bkctl reads both (`meta_walk`), and writes version 0, but for archives that say what TiDB's tables
-are (`tables`).
+bkctl reads both versions (see `stream_parser`). It writes version 0, except for backups that
+include TiDB table schemas (see `table_meta`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from bkctl.storage.stored import StoredObject
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 
 PARTIAL_RESULT = "partial: keys are missing, as the store was damaged; see report.json"
-"""What `backup_result` says in the description of a partial backup."""
+"""The value of `backup_result` in the metadata of a partial backup."""
 
 _LAST_BYTE = b"\xff"
 _LEAST_OPEN_END = 16
@@ -53,17 +53,17 @@ _MANY = 10_000
 
 
 ANY_TIME = 1
-"""Where the versions of a file begin that has what its base does not show: be they ever so old."""
+"""The start version of a file that has all differences from the base backup, of any age."""
 
 
 class BackupFile(Struct, frozen=True):
-    """One SST file; keys are raw user keys `[start_key, end_key)`, versions TSOs, sizes bytes.
+    """The metadata of one SST file; keys are raw user keys, versions TSOs and sizes bytes.
 
-    `total_kvs`, `total_bytes` and `crc64xor` count the entries as the format's accounting rule
-    says; some versions of br leave `crc64xor` 0. `size` is the file's own, 0 if not recorded. A
-    `cipher_iv` means that the file is encrypted, once `bkctl.repository.backup_dir.encryption` has
-    looked at those of TiKV. `content` (`bkctl.mvcc.entries.raw_digest`) tells raw pairs that have
-    no timestamps from others; it may be missing.
+    `total_kvs`, `total_bytes` and `crc64xor` follow br's accounting rules; some br versions leave
+    `crc64xor` 0. `size` is the file size, 0 if not recorded. A `cipher_iv` means that the file is
+    encrypted, once `bkctl.repository.backup_dir.encryption` has cleared TiKV's unused IVs. The
+    optional `content` is a digest of RawKV data without timestamps
+    (`bkctl.mvcc.entries.raw_digest`).
     """
 
     name: str
@@ -82,15 +82,15 @@ class BackupFile(Struct, frozen=True):
 
     @property
     def keys(self) -> KeyRange:
-        """The raw user keys that it covers; an empty end is infinity, as is one of `open_end`."""
+        """The file's range of raw user keys; an end key from `open_end` becomes unbounded."""
         is_open = len(self.end_key) >= _LEAST_OPEN_END and not self.end_key.strip(_LAST_BYTE)
         return KeyRange(self.start_key, b"" if is_open else self.end_key)
 
 
 def open_end(last_key: bytes) -> bytes:
-    """The end key of a file that reaches over all keys behind `last_key`, the last that it has.
+    """Return an end key that stands for "unbounded" and sorts after the file's `last_key`.
 
-    br refuses to restore several files of which one has an empty end key (`docs/br.md`).
+    br refuses to restore several files if one of them has an empty end key (`docs/br.md`).
     """
     leading = len(last_key) - len(last_key.lstrip(_LAST_BYTE))
     return _LAST_BYTE * max(_LEAST_OPEN_END, leading + 1)
@@ -105,12 +105,12 @@ class RawRange(Struct, frozen=True):
 
 
 class BackupMeta(Struct, frozen=True):
-    """A whole backup: every version in `(start_version, end_version]`, both TSOs.
+    """The metadata of a backup of the time range `(start_version, end_version]`, both TSOs.
 
-    `cluster_version` and `br_version` are free text of whoever wrote the backup, and may have
-    several lines: escape them before showing them. `backup_size` is in bytes, 0 if not recorded.
-    `tables` say what tables of TiDB there are, for br; None where nobody wrote that down. One that
-    `is_partial` lacks keys, as the store was damaged.
+    `cluster_version` and `br_version` are free text and may have several lines: escape them before
+    display. `backup_size` is in bytes, 0 if not recorded. `tables` has the TiDB table schemas for
+    br, or None if not recorded. `is_partial` means that keys are missing because the store was
+    corrupt.
     """
 
     cluster_id: int
@@ -132,7 +132,7 @@ ObjectReader = Callable[[str], bytes]
 
 
 def encode_meta(meta: BackupMeta) -> bytes:
-    """Serialize as version 0; equal backups give equal bytes, in whatever order their files are."""
+    """Serialize backup metadata deterministically, regardless of the order of its files."""
     message = backup_pb2.BackupMeta(
         cluster_id=meta.cluster_id,
         cluster_version=meta.cluster_version,
@@ -163,7 +163,7 @@ def encode_meta(meta: BackupMeta) -> bytes:
 
 
 def file_message(file: BackupFile) -> backup_pb2.File:
-    """A file as descriptions have it."""
+    """Convert a BackupFile to the protobuf File message used in backupmeta."""
     return backup_pb2.File(
         name=file.name,
         sha256=file.sha256,
@@ -182,11 +182,10 @@ def file_message(file: BackupFile) -> backup_pb2.File:
 
 
 def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = None) -> BackupMeta:
-    """Read a backupmeta of version 0 or 1; `source` says in errors where it comes from.
+    """Parse a backupmeta of version 0 or 1; `source` names it in errors.
 
-    `read_object` gets an object beside backupmeta by its name, for version 1. Raises
-    CorruptionError for anything that is no sound description of a backup; what `read_object`
-    raises passes through.
+    `read_object` reads an index file of version 1 by name, and its errors propagate. Raise
+    CorruptionError if the metadata is invalid.
     """
 
     def open_object(name: str, iv: bytes) -> AbstractContextManager[StoredObject]:
@@ -206,19 +205,19 @@ def read_meta(
     open_object: OpenObject,
     most: Callable[[], int] = lambda: MAX_FILES,
 ) -> BackupMeta:
-    """Read a stored backupmeta, and the objects that `open_object` opens by their names.
+    """Parse a stored backupmeta and its index files, which `open_object` opens by name.
 
-    `most` is asked, where there are very many files, how many there can be at most.
+    `most` returns the largest plausible number of files, and is called only for very large backups.
     """
     contents = _Contents(most)
     return contents.of(walk_meta(stored, source, contents, open_object))
 
 
 class _Contents:
-    """Keeps everything.
+    """Collects all entries of a backupmeta in memory.
 
-    `most` is asked once there are `_MANY` files: a few bytes of each of millions of files that are
-    not there must not fill the memory.
+    `most` is called after `_MANY` files to get a limit, so that metadata that lists millions of
+    nonexistent files cannot exhaust memory.
     """
 
     def __init__(self, most: Callable[[], int]) -> None:
@@ -246,7 +245,7 @@ class _Contents:
                 sha256=file.sha256,
                 start_key=file.start_key,
                 end_key=file.end_key,
-                # Nothing is in an empty window, so it is a full one of br's; see `start_of`.
+                # An empty time range marks a full backup of early br versions; see `start_of`.
                 start_version=0 if is_empty else file.start_version,
                 end_version=file.end_version,
                 crc64xor=file.crc64xor,
@@ -263,7 +262,7 @@ class _Contents:
         self._limit = self._limit or self._most()
         if len(self._files) > self._limit:
             raise CorruptionError(
-                f"names {len(self._files)} files and more, of which most are missing"
+                f"the metadata lists at least {len(self._files)} files, of which most are missing"
             )
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
@@ -274,7 +273,7 @@ class _Contents:
         self._objects.setdefault(index, []).append(found)
 
     def add_schema(self, entry: SchemaEntry) -> None:
-        """Not all are kept: br may have written more than is worth it."""
+        """Keep a schema until the size limit is reached; br may write a very large number."""
         if self._schema_bytes <= MAX_INLINE_BYTES:
             self._schema_bytes += len(entry.encoded)
             self._schemas.append(entry.encoded)
@@ -293,7 +292,7 @@ class _Contents:
         return None if head.is_raw_kv or notes == TableNotes() else notes
 
     def of(self, head: backup_pb2.BackupMeta) -> BackupMeta:
-        """The whole of it."""
+        """Build the BackupMeta from the header and the collected entries."""
         return BackupMeta(
             cluster_id=head.cluster_id,
             cluster_version=head.cluster_version,

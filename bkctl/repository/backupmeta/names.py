@@ -1,18 +1,18 @@
-"""Names: of backups in a repository and of the files in a backup.
+"""Define and validate the names of backups and of the files in a repository.
 
 repository/
-  bkctl.lock       who has all of it for himself now
-  .bkctl-locks/    who is writing there now, beside each other
+  bkctl.lock       the exclusive repository lock
+  .bkctl-locks/    the locks of runs that may write concurrently
   <backup name>/
-    backup.lock    who took the name; the first thing written
+    backup.lock    who started the backup; written first
     *.sst          {store}_{region}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst;
-                   one of several machines writes its number behind the time, in six digits
+                   in a distributed backup, a six-digit writer number follows the time
     report.json    the run's report
-    checkpoint/    records of the ranges that are finished, until all are
-    parts/         what machines keep that take it together, until it is sealed
-    parts-done/    and the ranges that each has finished
-    backupmeta     the list of files; the last thing written
-    tags.json      what people have marked the backup with since
+    checkpoint/    records of finished ranges, until the backup is finalized
+    parts/         the state of per-store backups, until the backup is sealed
+    parts-done/    the ranges that each per-store backup has finished
+    backupmeta     the list of files; written last
+    tags.json      the backup's pin and tags
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ PARTS_FOLDER = "parts"
 PARTS_DONE_FOLDER = "parts-done"
 PART_SETTING = "part"
 KEY_CHECK_SETTING = "crypter.key (a hash of it)"
-"""What a claim has of an encryption key, to tell another from the same."""
+"""The setting in backup.lock that holds a fingerprint of the encryption key."""
 REPOSITORY_LOCK_NAME = "bkctl.lock"
 LOCKS_FOLDER = ".bkctl-locks"
 MAX_BACKUP_NAME_BYTES = 200
 LATEST = "latest"
-"""What commands take for the newest backup's name."""
+"""The alias that commands accept for the newest backup."""
 
 
 MAX_WRITER = 999_999
@@ -49,10 +49,10 @@ def backup_file_name(
     cf: str,
     writer: int = 0,
 ) -> str:
-    """Name an SST file as TiKV does.
+    """Return an SST file name in TiKV's format.
 
-    The hash of the file's raw start key keeps apart the files of one region, the time those of
-    two tries, the number of the `writer` (0 for the only one) those of two machines.
+    The hash of the raw start key distinguishes the files of one Region, the time distinguishes
+    retries, and the `writer` number (0 if there is only one) distinguishes machines.
     """
     import hashlib
 
@@ -70,16 +70,17 @@ def default_backup_name(end_ts: int, kind: str) -> str:
 
 
 def check_new_name(name: str) -> None:
-    """Refuse, with UsageError, what cannot be the name of a backup that is to be made."""
+    """Raise UsageError if `name` is invalid or reserved, and so cannot name a new backup."""
     check_backup_name(name)
     if name == LATEST:
         raise UsageError(
-            f"{LATEST} means the newest backup, whatever its name; give another --name"
+            f"cannot name a backup '{LATEST}': that name always means the newest backup; specify "
+            "a different --name"
         )
 
 
 def check_backup_name(name: str) -> None:
-    """Refuse, with UsageError, what cannot be a backup's folder everywhere."""
+    """Raise UsageError unless `name` is a valid directory name on every kind of storage."""
     problem = _backup_name_problem(name)
     if problem:
         shown = name if len(name) <= 80 else name[:77] + "..."
@@ -90,11 +91,11 @@ def _backup_name_problem(name: str) -> str:
     if not name:
         return "is empty"
     if not name.isprintable():
-        return "holds control or unprintable characters"
+        return "contains control or unprintable characters"
     if "/" in name or "\\" in name:
-        return "is more than one part of a path"
+        return "contains a path separator"
     if name.startswith("."):
-        return "begins with a dot"
+        return "starts with a dot"
     if len(name.encode()) > MAX_BACKUP_NAME_BYTES:
         return f"is longer than {MAX_BACKUP_NAME_BYTES} bytes"
     return ""

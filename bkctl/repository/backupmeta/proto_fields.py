@@ -1,4 +1,4 @@
-"""Protobuf messages of a description, taken field by field; errors say where they are."""
+"""Parse protobuf messages of backup metadata field by field, with the location in errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _Message = TypeVar("_Message", bound=Message)
 
 
 def fields_of(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
-    """The fields of a message up to the offset `end`, as `wire.fields` gives them."""
+    """Yield a message's fields up to the offset `end`; raise CorruptionError if it is invalid."""
     walk = wire.fields(stream, end)
     while True:
         try:
@@ -30,14 +30,17 @@ def fields_of(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
 
 
 def take_entry(kind: type[_Message], stream: ByteStream, field: wire.Field, where: str) -> _Message:
-    """A message that is a field of another one, and small."""
+    """Read and parse the small nested message in `field`."""
     if field.size > _MAX_ENTRY_BYTES:
-        raise CorruptionError(f"{where}: an entry of {field.size} bytes, longer than any is")
+        raise CorruptionError(
+            f"{where}: a metadata entry has {field.size} bytes, more than the limit of "
+            f"{_MAX_ENTRY_BYTES}"
+        )
     return parsed(kind, stream.take(field.size), where)
 
 
 def parsed(kind: type[_Message], data: bytes, where: str) -> _Message:
-    """Read a message whole."""
+    """Parse `data` as a message of type `kind`; raise CorruptionError if it is invalid."""
     message = kind()
     try:
         message.ParseFromString(data)
@@ -48,5 +51,6 @@ def parsed(kind: type[_Message], data: bytes, where: str) -> _Message:
 
 def _unreadable(where: str, size: int) -> CorruptionError:
     return CorruptionError(
-        f"{where}: no readable protobuf ({size} bytes); it is damaged, cut or encrypted"
+        f"{where}: not a valid protobuf message ({size} bytes); the file is corrupt, truncated or "
+        "encrypted"
     )

@@ -1,8 +1,8 @@
-"""Reads a Schema message of an archive: what it says of a database, or of a table.
+"""Read a Schema message of backupmeta, which describes a database or a table.
 
-db, table       kept, with the sums
-stats           passed over: statistics may be many times as large
-stats_index     objects beside backupmeta that hold them
+db, table       kept, with the checksums and totals
+stats           skipped, because table statistics can be many times larger
+stats_index     the separate files that hold the statistics
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _TABLE, _STATS, _STATS_INDEX = 2, 7, 8
 
 
 class StatsObject(Struct, frozen=True):
-    """An object with statistics: `size` bytes as stored, `sha256` is of its plaintext."""
+    """A file of table statistics; `size` is its stored size and `sha256` hashes its plaintext."""
 
     name: str
     size: int
@@ -29,7 +29,7 @@ class StatsObject(Struct, frozen=True):
 
 
 class SchemaEntry(Struct, frozen=True):
-    """A Schema message without its statistics, encoded; a database without tables has no table."""
+    """An encoded Schema message without statistics; `has_table` is False for an empty database."""
 
     encoded: bytes
     has_table: bool
@@ -50,7 +50,9 @@ def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
                 statistics.append(_stats_object(entry, where))
             continue
         if len(kept) + field.size > _MAX_SCHEMA_BYTES:
-            raise CorruptionError(f"{where}: a schema of {len(kept) + field.size} bytes")
+            raise CorruptionError(
+                f"{where}: a table schema of {len(kept) + field.size} bytes exceeds the size limit"
+            )
         has_table |= field.number == _TABLE and field.size > 0
         kept += field.encoded + (stream.take(field.size) if field.is_bytes else b"")
     return SchemaEntry(bytes(kept), has_table, tuple(statistics))

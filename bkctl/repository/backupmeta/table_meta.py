@@ -1,14 +1,14 @@
-"""What a backup says of TiDB's tables, so that `br restore full`, `db` and `table` take it.
+"""Write the TiDB table metadata that `br restore full`, `db` and `table` require.
 
     backupmeta, version 1
-      files            files of tables: of one part of one table each
+      files            data files, each within one table or partition
       schemas          databases and tables: Schema messages
-      file_index       the same in objects of their own, where there is much of it:
+      file_index       the same entries in separate index files, if there are many:
       schema_index       backupmeta.{datafile,schema}.<number>, each a MetaFile
       raw_range_index  files of all other keys, which br does not read (MetaFile.data_files)
 
-br ends at a file whose keys are of no table, and reads raw_range_index for none of these commands;
-bkctl reads files wherever they are. Source: MetaReader in TiDB's br/pkg/metautil/metafile.go.
+br fails on a file whose keys belong to no table, and these commands ignore raw_range_index. bkctl
+reads files from all of these fields. Source: MetaReader in TiDB's br/pkg/metautil/metafile.go.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from msgspec import Struct
 from bkctl.codec.proto import backup_pb2
 
 MAX_INLINE_BYTES = 8 << 20
-"""So much of a kind is in backupmeta; of more, all is in objects of about that size."""
+"""The inline limit per kind of entry; above it, all go into index files of about this size."""
 
 MAX_SECRET_BYTES = 256 << 20
-"""So much of a kind is in backupmeta where files are encrypted."""
+"""The inline limit per kind of entry in an encrypted backup."""
 
 FILES, SCHEMAS = "datafile", "schema"
 
 
 class IndexObject(Struct, frozen=True):
-    """An object beside backupmeta that has a part of the description; `size` is in bytes.
+    """A separate file that holds part of the backup metadata; `size` is in bytes.
 
     If br encrypted it, it has a `cipher_iv`, and `sha256` is that of its plaintext.
     """
@@ -42,13 +42,13 @@ class IndexObject(Struct, frozen=True):
 
 
 class TableNotes(Struct, frozen=True):
-    """What a backup says of tables.
+    """The table-related metadata of a backup.
 
-    `schemas` are Schema messages, encoded; those of `schema_objects` are not here, and of very many
-    there are only the first. `beside` names the files that br must not see. `file_objects` and
-    `beside_objects` have the files, if there are any, `ddl_objects` the DDL jobs of br's
-    incremental archives. `policies` are PolicyInfos, JSON; `new_collations` is True or False, as
-    mysql.tidb has it.
+    `schemas` are encoded Schema messages, up to a size limit and without those in `schema_objects`.
+    `beside` names the data files that are hidden from br. `file_objects` and `beside_objects` are
+    the index files, if any, that list the data files; `ddl_objects` hold the DDL jobs of br's
+    incremental backups. `policies` are PolicyInfos as JSON. `new_collations` is "True" or "False",
+    as in mysql.tidb.
     """
 
     schemas: tuple[bytes, ...] = ()
@@ -62,27 +62,27 @@ class TableNotes(Struct, frozen=True):
 
     @property
     def unopened(self) -> tuple[IndexObject, ...]:
-        """The objects that are not read with the rest."""
+        """The schema and DDL index files, which are not read when backupmeta is loaded."""
         return (*self.schema_objects, *self.ddl_objects)
 
 
 Write = Callable[[str, bytes], None]
-"""Writes an object beside backupmeta, by its name."""
+"""Writes a metadata index file, given its name and contents."""
 
 
 class MetaWriter:
-    """Puts parts of a description into objects, once they are too large for backupmeta."""
+    """Writes metadata entries to index files when they are too large for backupmeta."""
 
     def __init__(self, write: Write, limit: int = MAX_INLINE_BYTES) -> None:
         self._write, self._limit = write, limit
         self.names: list[str] = []
 
     def open(self, kind: str) -> MetaEntries:
-        """Begin with one kind; kinds follow each other."""
+        """Start collecting entries of one kind; finish one kind before opening the next."""
         return MetaEntries(self, kind)
 
     def put(self, kind: str, node: backup_pb2.MetaFile) -> IndexObject:
-        """Write a node of an index; numbers go on over all kinds, as br's do."""
+        """Write an index file and return its entry. As in br, all kinds share one numbering."""
         data = node.SerializeToString(deterministic=True)
         name = f"backupmeta.{kind}.{len(self.names) + 1:09d}"
         self.names.append(name)
@@ -91,12 +91,12 @@ class MetaWriter:
 
     @property
     def limit(self) -> int:
-        """The bytes of a kind that may be in backupmeta."""
+        """The maximum bytes per kind of entry that are stored inline in backupmeta."""
         return self._limit
 
 
 class MetaEntries:
-    """Entries of one kind: those that are not in objects are in `left`."""
+    """Collects metadata entries of one kind; `left` has those not written to index files."""
 
     def __init__(self, meta_writer: MetaWriter, kind: str) -> None:
         self._meta_writer, self._kind = meta_writer, kind
@@ -112,7 +112,7 @@ class MetaEntries:
             self._flush()
 
     def close(self) -> None:
-        """Put the rest beside what is in objects, if anything is."""
+        """Write the remaining entries to an index file, unless all entries fit inline."""
         if self.objects and self.left:
             self._flush()
 
@@ -128,7 +128,7 @@ class MetaEntries:
 
 
 def fill_notes(message: backup_pb2.BackupMeta, notes: TableNotes) -> None:
-    """Put all but files into a backupmeta."""
+    """Add the schemas, policies and index entries of `notes` to a backupmeta message."""
     message.version = 1
     message.new_collations_enabled = notes.new_collations
     for policy in notes.policies:

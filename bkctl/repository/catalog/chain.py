@@ -1,11 +1,12 @@
-"""Chains: which backups build on which, and what to restore, in order, for one of them.
+"""Work out which backups depend on which, and the order in which to restore a backup chain.
 
     full (0, A]  <-  incremental (A, B]  <-  incremental (B, C]
 
-An incremental names its base, which may have been merged since. One taken by hand may name none:
-then that is a backup of the same data that ends exactly where it starts. br never names one, and
-may have backed up several databases at that timestamp, so their scopes decide. Several may build on
-one, so chains form trees. One whose base is missing is an orphan: it restores to nothing.
+An incremental backup records the name of its base backup, which may have been merged since. If it
+was taken with explicit timestamps it may record no name: its base is then a backup of the same data
+that ends exactly at its start timestamp. br never records a base, and may have backed up several
+databases at that timestamp, so their scopes decide. Several backups may share a base, so chains
+form trees. A backup whose base is missing is an orphan and cannot be restored.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSum
 
 
 class ChainNode(Struct, frozen=True):
-    """A backup, whether it has all it builds on, and what builds on it, oldest first."""
+    """A backup in a tree of backup chains; `children` are based on it, oldest first."""
 
     backup: BackupSummary
     is_orphan: bool
@@ -31,7 +32,7 @@ class ChainNode(Struct, frozen=True):
 
 
 class Chains:
-    """The backups of one repository, by what they build on; `where` is the repository's URL."""
+    """The dependency graph of a repository's backups; `where` is the repository's URL."""
 
     def __init__(self, where: str, backups: Iterable[BackupSummary]) -> None:
         self._where = where
@@ -42,7 +43,7 @@ class Chains:
         self._ending: dict[int | None, list[BackupSummary]] = {}
         for backup in self._by_name.values():
             self._ending.setdefault(backup.facts.end_ts, []).append(backup)
-        # Oldest first, so that every base has been placed before what builds on it.
+        # Go oldest first, so that each base backup is linked before the backups that depend on it.
         for backup in self._by_name.values():
             if backup.facts.kind == "incr" and backup.state is not BackupState.UNFINISHED:
                 self._place(backup)
@@ -57,7 +58,7 @@ class Chains:
             self._orphans.add(backup.name)
 
     def find_base(self, backup: BackupSummary) -> BackupSummary | None:
-        """What a backup builds on, or would if it were finished; None if there is no such."""
+        """Return the base backup of a finished or unfinished backup, or None if it has none."""
         facts = backup.facts
         if facts.kind != "incr":
             return None
@@ -65,7 +66,8 @@ class Chains:
         bases = [base for base in ending if _is_base(base, backup)]
         if facts.base:
             named = [base for base in bases if _is_named(base, facts)]
-            # Only releases that went by the end alone took any that ends there for the one named.
+            # Earlier releases matched by end timestamp alone, so their backups accept any base that
+            # ends there.
             bases = named if named or facts.base_end_ts or facts.has_plain_pairs else bases
         return max(
             bases,
@@ -76,9 +78,9 @@ class Chains:
     def _preference(
         self, base: BackupSummary, named: str = ""
     ) -> tuple[bool, bool, bool, bool, float, bool, str]:
-        """Of several bases the one that is whole, complete to its root, and needs least.
+        """Return a sort key that prefers a complete base backup with an intact, short chain.
 
-        Of copies it is the one that is `named`: another may not be all there.
+        Among copies, prefer the `named` one: another copy may have missing files.
         """
         return (
             base.is_complete,
@@ -92,52 +94,54 @@ class Chains:
 
     @property
     def oldest_first(self) -> tuple[BackupSummary, ...]:
-        """All backups, oldest first, none before what it builds on."""
+        """All backups, oldest first; a base backup always precedes its dependents."""
         return tuple(self._by_name.values())
 
     @property
     def roots(self) -> tuple[ChainNode, ...]:
-        """All trees, oldest first: full and raw backups, orphans, and what is no backup."""
+        """The roots of all trees, oldest first: full and RawKV backups, orphans and other
+        directories.
+        """
         children: dict[str, list[BackupSummary]] = {}
         for name, base in self._bases.items():
             children.setdefault(base.name, []).append(self._by_name[name])
         nodes: dict[str, ChainNode] = {}
-        # Youngest first, as a base is never younger than what builds on it.
+        # Go newest first, because a base backup is never newer than its dependents.
         for backup in reversed(self._by_name.values()):
-            grown = tuple(nodes[child.name] for child in children.get(backup.name, ()))
-            nodes[backup.name] = ChainNode(backup, backup.name in self._orphans, grown)
+            child_nodes = tuple(nodes[child.name] for child in children.get(backup.name, ()))
+            nodes[backup.name] = ChainNode(backup, backup.name in self._orphans, child_nodes)
         return tuple(nodes[name] for name in self._by_name if name not in self._bases)
 
     def is_orphan(self, backup: BackupSummary) -> bool:
-        """Whether the backup, or one that it builds on, has no base in the repository."""
+        """Return whether a base backup is missing anywhere in the chain of `backup`."""
         return backup.name in self._orphans
 
     def base_of(self, backup: BackupSummary) -> BackupSummary | None:
-        """What an incremental builds on; None for an orphan and all other backups."""
+        """Return an incremental backup's base; None if it is missing or none is needed."""
         return self._bases.get(backup.name)
 
     def chain_of(self, backup: BackupSummary) -> list[BackupSummary]:
-        """The backup with all it builds on, in the order to restore them.
+        """Return the backup chain that ends with `backup`, in restore order.
 
-        One of them may be damaged. Raises UsageError for an orphan.
+        The chain may include corrupt backups. Raise UsageError if a base backup is missing.
         """
         chain = list(self.line_of(backup))[::-1]
         if backup.name in self._orphans:
             first = chain[0].facts
-            wanted = first.base or f"one that ends at {first.start_ts}"
+            wanted = first.base or f"that ends at {first.start_ts}"
             if first.br_tables is not None:
-                wanted = f"a backup of {first.br_tables.describe()} that ends at {first.start_ts}"
+                wanted = f"of {first.br_tables.describe()} that ends at {first.start_ts}"
             named = self._by_name.get(first.base)
             if named is not None and named.is_complete:
-                wanted += " as it was before that was taken anew"
+                wanted += " (the backup that now has this name is a different one)"
             raise UsageError(
-                f"{self._where}: backup {backup.name} needs {wanted}, and there is none; bring it "
-                "back, or take another backup"
+                f"{self._where}: backup {backup.name} needs the base backup {wanted}, which is "
+                "missing. Copy it back into the repository, or take a new full backup"
             )
         return chain
 
     def line_of(self, backup: BackupSummary | None) -> Iterator[BackupSummary]:
-        """The backup, and what there is of all it builds on, newest first."""
+        """Yield `backup` and those of its base backups that exist, newest first."""
         while backup is not None:
             yield backup
             backup = self._bases.get(backup.name)
@@ -145,31 +149,31 @@ class Chains:
     def look_up(
         self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """The backup called `name`, whatever its state, or the newest complete one for `latest`.
+        """Return the backup called `name` in any state, or the newest complete one for `latest`.
 
-        That is the store's `store_id`, if given. With `prefer_whole`, one that is not limited to
-        some keys, if there is any. Raises UsageError for an unknown name, and for `latest` if there
-        is none, or there are those of several stores; DamagedBackupError if all that is there is.
+        For `latest`, `store_id` limits the choice to one store, and `prefer_whole` prefers backups
+        without key limits. Raise UsageError if the name is unknown, or if `latest` matches no
+        backup or backups of several stores. Raise DamagedBackupError if only corrupt backups exist.
         """
         if name == LATEST:
             return self._newest(self._complete(store_id), prefer_whole)
         backup = self._by_name.get(name)
         if backup is None:
             close = get_close_matches(name, self._by_name, 1)
-            hint = f"did you mean {close[0]}?" if close else "see what there is with bkctl list"
+            hint = f"did you mean {close[0]}?" if close else "run bkctl list to see the backups"
             raise UsageError(f"{self._where}: there is no backup {name!a}; {hint}")
         return backup
 
     def find(
         self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """As `look_up`, of backups that were finished; UsageError for another."""
+        """Return a finished backup as `look_up` does; raise UsageError if it is unfinished."""
         backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
         if backup.state is BackupState.UNFINISHED:
-            by = f" (begun by {backup.claimed_by})" if backup.claimed_by else ""
+            by = f" (started by {backup.claimed_by})" if backup.claimed_by else ""
             raise UsageError(
-                f"{self._where}: backup {name} is unfinished{by} and cannot be used; "
-                "see what there is with bkctl list"
+                f"{self._where}: backup {name} is unfinished{by} and cannot be used; run bkctl "
+                "list to see the backups"
             )
         return backup
 
@@ -180,9 +184,9 @@ class Chains:
     def find_at(
         self, ts: int, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """The newest complete backup that ends at or before `ts`; UsageError if there is none.
+        """Return the newest complete backup that ends at or before `ts`, or raise UsageError.
 
-        `prefer_whole` and `store_id` as for `look_up`.
+        See `look_up` for `prefer_whole` and `store_id`.
         """
         complete = self._complete(store_id)
         not_after = [backup for backup in complete if (backup.facts.end_ts or 0) <= ts]
@@ -190,12 +194,16 @@ class Chains:
             ends = [backup.facts.end_ts or 0 for backup in complete]
             raise UsageError(
                 f"{self._where}: no backup ends at {ts} ({format_ts(ts)}) or before it; "
-                + (f"the first ends at {min(ends)} ({format_ts(min(ends))})" if ends else "none is")
+                + (
+                    f"the earliest ends at {min(ends)} ({format_ts(min(ends))})"
+                    if ends
+                    else "no backup is complete"
+                )
             )
         return self._newest(not_after, prefer_whole)
 
     def newest(self, is_wanted: Callable[[BackupSummary], bool]) -> BackupSummary | None:
-        """The newest complete backup that `is_wanted`; of several with one end the one to use."""
+        """Return the newest complete backup that `is_wanted` accepts, or None."""
         wanted = [backup for backup in self._by_name.values() if backup.is_whole]
         return max(filter(is_wanted, wanted), key=self._order, default=None)
 
@@ -211,28 +219,32 @@ class Chains:
     def _complete(self, store_id: int | None) -> list[BackupSummary]:
         complete = [backup for backup in self._by_name.values() if backup.is_whole]
         if not complete:
-            there_is_none = f"{self._where}: holds no complete backup"
+            problem = f"{self._where}: the repository has no complete backup"
             partial = [name for name, backup in self._by_name.items() if backup.is_complete]
             if partial:
                 raise UsageError(
-                    f"{there_is_none} but {partial[-1]}, which is partial; give its name"
+                    f"{problem} except {partial[-1]}, which is partial; specify it by name to use "
+                    "it"
                 )
             for backup in self._by_name.values():
                 check_has_snapshot(self._where, backup)
                 if backup.state is BackupState.DAMAGED:
-                    raise DamagedBackupError(f"{there_is_none}; {backup.name} is damaged")
-            raise UsageError(f"{there_is_none}; check the URL")
+                    raise DamagedBackupError(f"{problem}; backup {backup.name} is corrupt")
+            raise UsageError(f"{problem}; check the URL")
         return complete if store_id is None else self._of_store(complete, store_id)
 
     def _of_store(self, backups: list[BackupSummary], store_id: int) -> list[BackupSummary]:
         found = [backup for backup in backups if backup.is_of(store_id)]
         if not found:
             known = sorted({backup.facts.store_id or 0 for backup in backups} - {0})
-            there = (
-                f"there are those of {', '.join(map(str, known[:8]))}" if known else "none tells"
+            hint = (
+                f"it has backups of stores {', '.join(map(str, known[:8]))}"
+                if known
+                else "none of its backups records a store ID"
             )
             raise UsageError(
-                f"{self._where}: holds no complete backup of store {store_id} alone; {there}"
+                f"{self._where}: the repository has no complete single-store backup of store "
+                f"{store_id}; {hint}"
             )
         return found
 
@@ -240,7 +252,7 @@ class Chains:
         if prefer_whole:
             backups = [each for each in backups if not each.facts.scope.has_own_limits] or backups
         backups = without_br_subsets(backups)
-        # What lacks some of what it was asked for is no newer state of the rest.
+        # A backup with missing data must not hide an older backup that has all of its data.
         backups = [each for each in backups if not each.facts.is_lacking] or backups
         stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
         known = sorted((cluster, store) for cluster, store in stores if cluster and store)
@@ -248,8 +260,8 @@ class Chains:
             shown = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])
             by_store = "with --store-id, or " if len({store for _, store in known}) > 1 else ""
             raise UsageError(
-                f"{self._where}: holds backups of several stores ({shown}); "
-                f"choose one {by_store}by its name"
+                f"{self._where}: cannot choose the latest backup: the repository has backups of "
+                f"several stores ({shown}); choose one {by_store}by its name"
             )
         newest = max(backups, key=self._order)
         check_unambiguous(self._where, newest, backups)
@@ -280,9 +292,9 @@ def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
 
 
 def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
-    """Oldest first, no incremental before what it can build on; last what no timestamp is known of.
+    """Return a sort key that puts backups oldest first, and those without timestamps last.
 
-    An incremental over nothing, (A, A], comes behind all else that ends at A.
+    An incremental backup with an empty time range (A, A] sorts after all others that end at A.
     """
     facts = backup.facts
     return (
@@ -295,7 +307,7 @@ def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
 
 
 def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
-    """Whether a backup that ends where `backup` begins is of the same data, as far as is known."""
+    """Return whether `base`, which ends where `backup` starts, appears to be of the same data."""
     one, other = base.facts, backup.facts
     return (
         base.state is not BackupState.UNFINISHED
@@ -311,11 +323,14 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 
 
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
-    """Whether a backup is the one that another names, or merged from it: not one taken anew."""
+    """Return whether `base` is the base that `facts` records, or was merged from that base.
+
+    A different backup that reuses the name does not match.
+    """
     own = base.facts
     if facts.base not in (base.name, *own.same_as):
         return False
-    # Earlier releases wrote none of these down.
+    # Earlier releases did not record these hashes.
     is_known = bool(own.merged_sha256 if own.is_merged else own.sha256)
     return not (is_known and facts.base_sha256) or facts.base_sha256 in (
         own.sha256,
@@ -324,7 +339,7 @@ def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
 
 
 def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
-    """Whether a base comes first, so that no chain can lead back to itself."""
+    """Return whether `base` precedes the other backup, which rules out cycles in a chain."""
     end_ts, start_ts = base.end_ts or 0, facts.start_ts or 0
     if facts.end_ts is None or end_ts < facts.end_ts:
         return base.kind != "incr" or (base.start_ts or 0) < end_ts

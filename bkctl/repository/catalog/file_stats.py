@@ -1,11 +1,12 @@
-"""What a backup's files add up to: by column family, and by the region they were made from.
+"""Sum the statistics of a backup's files by column family and by Region.
+
+TiKV names files in these forms (the last one if the range has no start key):
 
     {store id}_{region id}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst
     {store id}/{region id}_{epoch version}_{sha256 of raw start key}_{unix ms}_{cf}.sst
     {store id}/{region id}_{epoch version}_{cf}.sst
 
-are files' names as TiKV gives them, the last one where a range has no start key. Other names are no
-error: such files only belong to no known region.
+Files with other names are accepted, but belong to no known Region.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _NAME_IN_FOLDER = re.compile(
 
 
 class FileOrigin(Struct, frozen=True):
-    """Where a file says it comes from; `cf` is empty where the name has none."""
+    """The store and Region encoded in a file name; `cf` is empty if the name has none."""
 
     store_id: int
     region_id: int
@@ -38,7 +39,7 @@ class FileOrigin(Struct, frozen=True):
 
 
 class Totals(Struct, frozen=True):
-    """Files, records, plain bytes (raw user keys and values) and bytes as stored, added up."""
+    """Sums of files, key-value pairs, uncompressed key and value bytes, and stored bytes."""
 
     files: int = 0
     total_kvs: int = 0
@@ -46,7 +47,7 @@ class Totals(Struct, frozen=True):
     size: int = 0
 
     def plus(self, file: BackupFile) -> Totals:
-        """These totals and one file more."""
+        """Return these totals with `file` added."""
         return Totals(
             self.files + 1,
             self.total_kvs + file.total_kvs,
@@ -56,14 +57,14 @@ class Totals(Struct, frozen=True):
 
 
 class FamilyTotals(Struct, frozen=True):
-    """The files of one column family."""
+    """The totals of the files of one column family."""
 
     cf: str
     totals: Totals
 
 
 class RegionTotals(Struct, frozen=True):
-    """The files of one region of one store; `keys` reaches from their first key to their last."""
+    """The totals of the files of one Region on one store; `keys` spans all of these files."""
 
     store_id: int
     region_id: int
@@ -73,7 +74,7 @@ class RegionTotals(Struct, frozen=True):
 
 
 def parse_origin(file_name: str) -> FileOrigin | None:
-    """Read a file's name; None for one that is not in TiKV's form."""
+    """Parse the store and Region from a file name; return None if it is not in TiKV's form."""
     match = _NAME.fullmatch(file_name.rpartition("/")[2]) or _NAME_IN_FOLDER.fullmatch(file_name)
     if match is None:
         return None
@@ -83,13 +84,13 @@ def parse_origin(file_name: str) -> FileOrigin | None:
 
 
 def family_of_file(file: BackupFile) -> str:
-    """The column family a file belongs to: what backupmeta says, else its name, else `default`."""
+    """Return a file's column family from backupmeta, else from its name, else `default`."""
     origin = parse_origin(file.name)
     return file.cf or (origin.cf if origin else "") or "default"
 
 
 def total(files: Iterable[BackupFile]) -> Totals:
-    """Add up files."""
+    """Return the summed statistics of `files`."""
     totals = Totals()
     for file in files:
         totals = totals.plus(file)
@@ -97,7 +98,7 @@ def total(files: Iterable[BackupFile]) -> Totals:
 
 
 def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
-    """Add up files by column family, sorted by its name."""
+    """Return the totals per column family, sorted by name."""
     by_family: dict[str, Totals] = {}
     for file in files:
         cf = family_of_file(file)
@@ -106,7 +107,7 @@ def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
 
 
 def total_by_region(files: Iterable[BackupFile]) -> list[RegionTotals]:
-    """Add up files by region, in key order; files of no known region are left out."""
+    """Return the totals per Region in key order, skipping files whose Region is unknown."""
     by_region: dict[tuple[int, int, int], RegionTotals] = {}
     for file in files:
         origin = parse_origin(file.name)
@@ -124,7 +125,7 @@ def total_by_region(files: Iterable[BackupFile]) -> list[RegionTotals]:
 
 
 def _joined(one: KeyRange, other: KeyRange) -> KeyRange:
-    """The smallest range over two; an empty end is infinity."""
+    """Return the smallest key range that contains both; an empty end key is unbounded."""
     unbounded = not one.end_key or not other.end_key
     return KeyRange(
         min(one.start_key, other.start_key), b"" if unbounded else max(one.end_key, other.end_key)

@@ -1,8 +1,8 @@
-"""The catalogue: all that a repository holds, backup by backup.
+"""Read the catalog of a repository: a summary of every backup in it.
 
-URL/<name>/backupmeta ...     a repository, each folder a backup (or an unfinished one)
-URL/backupmeta ...            a single backup, as br writes it; it counts as one of that name
-                              which its folder (or bucket) has
+URL/<name>/backupmeta ...   a repository; each directory is a finished or unfinished backup
+URL/backupmeta ...          a single backup, as br writes it, named after its directory
+                            or bucket
 """
 
 from __future__ import annotations
@@ -29,26 +29,26 @@ from bkctl.repository.catalog.summary import BackupState, BackupSummary, damaged
 from bkctl.storage.base import ObjectInfo, Storage, read_many
 
 _UNNAMED = "backup"
-# With as many, of which each has what it may, a catalogue and what is shown of it take 100 MiB.
+# These limits keep a catalog and its formatted output within 100 MiB of memory.
 MAX_FOLDERS = 30_000
 MAX_TEXTS = 4 << 20
 
 
 class RootBackupDir(BackupDir):
-    """A backup that lies directly at the storage's URL, in no folder of its own."""
+    """A backup stored directly at the storage URL instead of in a subdirectory."""
 
     def object_name(self, file_name: str) -> str:
-        """Give the name under which the storage knows a file of this backup: its own."""
+        """Return the storage object name of a backup file, which here is the file name itself."""
         return file_name
 
     def list_files(self) -> tuple[ObjectInfo, ...]:
-        """List all objects of the storage, except the locks of runs that are writing there."""
+        """List all objects in the storage except repository locks."""
         locks = (REPOSITORY_LOCK_NAME, f"{LOCKS_FOLDER}/")
         return tuple(info for info in self._storage.list() if not info.name.startswith(locks))
 
 
 class Catalog(Struct, frozen=True):
-    """A repository's backups, sorted by name, and which build on which; `url` may be shown."""
+    """A repository's backups, sorted by name, and their chains; `url` is safe to display."""
 
     url: str
     backups: tuple[BackupSummary, ...]
@@ -56,17 +56,17 @@ class Catalog(Struct, frozen=True):
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
-        """The catalogue of these backups."""
+        """Build a catalog from backup summaries."""
         by_name = tuple(sorted(backups, key=lambda backup: backup.name))
         return cls(url, by_name, Chains(url, by_name))
 
     @property
     def damaged(self) -> tuple[BackupSummary, ...]:
-        """The backups whose description cannot be read."""
+        """The backups whose metadata cannot be read."""
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
 
     def of_store(self, store_id: int) -> Catalog:
-        """What there is of one store alone, and what that builds on."""
+        """Return a catalog of one store's single-store backups and their base backups."""
         found: dict[str, BackupSummary] = {}
         for backup in self.backups:
             line = self.chains.line_of(backup) if backup.is_of(store_id) else ()
@@ -81,12 +81,12 @@ class Catalog(Struct, frozen=True):
         prefer_whole: bool = False,
         store_id: int | None = None,
     ) -> list[BackupSummary]:
-        """The backups to restore, in order, for a name, `latest` (the default) or a timestamp.
+        """Return the backup chain to restore for a name, `latest` (the default) or a timestamp.
 
-        `at` (a TSO) means the newest backup that ends there or before. With `prefer_whole`, the
-        newest that is not limited to some keys, if there is one. With `store_id`, the newest of
-        that store; a name needs none. One of the result may be damaged. Raises UsageError where
-        there is no such backup, or one that it needs is missing.
+        `at` (a TSO) selects the newest backup that ends at or before it. Unless a name is
+        specified, `prefer_whole` prefers backups without key limits and `store_id` limits the
+        choice to one store. The chain may include corrupt backups. Raise UsageError if the backup
+        or one of its base backups is missing.
         """
         chains = self.chains
         if at is not None:
@@ -133,7 +133,7 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
     ) -> tuple[str, ...]:
-        """Names the damaged backups that may be newer than the `chain` that `resolve` gave."""
+        """Return the names of corrupt backups that may be newer than the resolved `chain`."""
         if name not in (None, LATEST):
             return ()
         end_ts = chain[-1].facts.end_ts or 0
@@ -148,76 +148,82 @@ class Catalog(Struct, frozen=True):
 
 def skipped_warning(name: str) -> str:
     """Return the warning about a corrupt backup that may be newer than the chosen one."""
-    return f"backup {name} is damaged and was passed over; see bkctl list"
+    return f"backup {name} is corrupt and was skipped; run bkctl list for details"
 
 
 def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
-    """Read what a repository holds; folders that cannot be a backup's by name are passed over.
+    """Read the catalog of a repository, skipping directories with invalid backup names.
 
-    Damage is told in the summaries. Raises StorageError where the storage fails or is not there.
-    With `to_show` a single folder that cannot be read is no reason to say nothing of the others: it
-    is told as damaged. Where nothing is decided by it, that is.
+    Corruption is reported in the summaries. Raise StorageError if the storage fails or does not
+    exist. With `to_show`, a directory that cannot be read is listed as corrupt instead, so that the
+    others can still be displayed; do not base decisions on such a catalog.
     """
     folders = [BackupDir(storage, name) for name in backup_folders(storage)]
     is_single = storage.stat(META_NAME) is not None
     if is_single:
-        # The folders beside a backupmeta mostly hold its files, one for each store.
+        # Next to a backupmeta, directories usually hold that backup's files, one directory per
+        # store.
         folders = [folder for folder in folders if folder.is_complete()]
         folders.append(RootBackupDir(storage, root_name(storage)))
     if len(folders) > MAX_FOLDERS:
         raise UsageError(
-            f"{storage.url}: holds {len(folders)} folders, and a repository {MAX_FOLDERS} at most; "
-            "give the URL of one below it"
+            f"{storage.url}: cannot list the repository: it has {len(folders)} directories, and "
+            f"the limit is {MAX_FOLDERS}. Specify the URL of a subdirectory"
         )
     summaries = _Summaries(storage)
-    backups = read_many(summaries.take_up if to_show else summaries.take_sound, folders)
+    backups = read_many(
+        summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
+    )
     if backups and all(summaries.failures.get(backup.name) for backup in backups):
         raise summaries.failures[backups[0].name]
     return Catalog.of(storage.url, backups)
 
 
 def backup_folders(storage: Storage) -> list[str]:
-    """The names of all folders that may be a backup's."""
+    """Return the names of the directories that are valid backup names."""
     return [name for name in storage.list_folders() if _is_usable(name)]
 
 
 class _Summaries:
-    """Summaries of a repository's folders, and how much memory their texts take together."""
+    """Summarizes backup directories and limits the total memory used by their text fields."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        self._room = MAX_TEXTS
+        self._bytes_left = MAX_TEXTS
         self._lock = threading.Lock()
         self.failures: dict[str, StorageError] = {}
 
-    def take_sound(self, folder: BackupDir) -> BackupSummary:
-        """Summarize a folder; raises StorageError."""
+    def summarize_or_raise(self, folder: BackupDir) -> BackupSummary:
+        """Summarize a backup directory. Raise StorageError if it cannot be read."""
         summary = summarize(self._storage, folder)
         with self._lock:
-            self._room -= summary.weight
-            fits = self._room >= 0
+            self._bytes_left -= summary.weight
+            fits = self._bytes_left >= 0
         if fits:
             return summary
-        return damaged(folder.name, "its texts are too long to be shown beside the others'")
+        return damaged(
+            folder.name,
+            ("the text fields of its metadata exceed the memory limit for listing the repository"),
+        )
 
-    def take_up(self, folder: BackupDir) -> BackupSummary:
-        """Summarize a folder; a failure is told in the summary."""
+    def summarize_or_report(self, folder: BackupDir) -> BackupSummary:
+        """Summarize a backup directory; report a storage error in the summary."""
         try:
-            return self.take_sound(folder)
+            return self.summarize_or_raise(folder)
         except StorageError as e:
             self.failures[folder.name] = e
             return damaged(folder.name, str(e))
 
 
 def open_backup(storage: Storage, name: str) -> BackupDir:
-    """Give the place of a backup that the catalogue names; UsageError for what can be no name."""
+    """Return the directory of the backup called `name`; raise UsageError for an invalid name."""
     if storage.stat(META_NAME) is not None and name == root_name(storage):
         return RootBackupDir(storage, name)
     return BackupDir(storage, name)
 
 
 def root_name(storage: Storage) -> str:
-    """The name of a backup that lies directly at the storage's URL: its folder's or bucket's."""
+    """Return the name of a backup stored directly at the URL: its directory or bucket name."""
     scheme, _, place = storage.url.partition("://")
     if scheme != "local":
         parts = urlsplit(storage.url)

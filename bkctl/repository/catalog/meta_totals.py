@@ -1,4 +1,4 @@
-"""What a backupmeta adds up to, found out without holding it: one may name millions of files."""
+"""Compute the totals of a backupmeta by streaming it, because it may list millions of files."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ _BUCKETS = 256
 
 
 class MetaFigures(Struct, frozen=True):
-    """A backup's figures; timestamps are TSOs, sizes bytes.
+    """The totals and properties of a backup; timestamps are TSOs and sizes are bytes.
 
-    `families` are those of the raw ranges; `window` is the raw range, if it is one. `store_id` is
-    that which all files are named after, None if there is no such. `layout` is one of
-    `bkctl.repository.backupmeta.br_compat`, `least_br` the oldest version of br that reads it, if
-    not all do. One that `is_partial` lacks keys that its store had lost; one that `is_own` is
-    bkctl's. `sha256` is backupmeta's. `tables` is the scope of a backup of tables that br took.
-    `is_log` marks br's log backup, which has a start but no end.
+    `families` are the column families of the RawKV ranges, and `window` is the RawKV range if there
+    is exactly one. `store_id` is the store in all file names, or None if they differ. `layout` is
+    defined in `bkctl.repository.backupmeta.br_compat`; `least_br` is the oldest br version that can
+    read the backup, or empty if all can. `is_partial` means that keys are missing because the store
+    was corrupt, and `is_own` that bkctl wrote the backup. `sha256` is the hash of backupmeta.
+    `tables` is the scope of a table backup taken by br. `is_log` marks a br log backup, which has a
+    start timestamp but no end.
     """
 
     cluster_id: int
@@ -59,11 +60,11 @@ class MetaFigures(Struct, frozen=True):
 
 
 def read_figures(backup_dir: BackupDir) -> MetaFigures:
-    """Read a backup's figures; raises as `BackupDir.load_meta` does."""
+    """Read a backup's totals from its backupmeta. Raise as `BackupDir.load_meta` does."""
     sums = _Sums()
     head, sha256 = backup_dir.walk_meta(sums)
-    if sums.has_twins():
-        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: names a file twice")
+    if sums.has_duplicate_names():
+        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: the metadata lists a file twice")
     by_br = is_by_br_of_tables(head.br_version, is_raw_kv=head.is_raw_kv, is_txn_kv=head.is_txn_kv)
     is_log = by_br and bool(head.start_version) and not (head.end_version or sums.files)
     tables = None
@@ -93,7 +94,7 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
 
 
 class _Sums:
-    """Adds a backupmeta up. Of a name only its hash is kept: eight bytes, as they are so many."""
+    """Sums the entries of a backupmeta, keeping only an 8-byte hash of each file name."""
 
     def __init__(self) -> None:
         self.files = self.total_kvs = self.total_bytes = self.size = self.raw_ranges = 0
@@ -104,13 +105,13 @@ class _Sums:
         self._hashes = [array("Q") for _ in range(_BUCKETS)]
 
     def is_new(self, name: str) -> bool:
-        """That a name has come before is told by `has_twins`, in the end."""
+        """Record the name and return True; `has_duplicate_names` detects duplicates later."""
         number = hash(name) & 0xFFFFFFFFFFFFFFFF
         self._hashes[number % _BUCKETS].append(number)
         return True
 
-    def has_twins(self) -> bool:
-        """Whether a name came twice; among a million, two seem so by chance once in 10^7 times."""
+    def has_duplicate_names(self) -> bool:
+        """Return whether a name occurred twice (false positive rate: 1e-7 per million names)."""
         return any(
             first == second for bucket in self._hashes for first, second in pairwise(sorted(bucket))
         )
@@ -125,7 +126,7 @@ class _Sums:
             self.stores.add(origin.store_id if origin else None)
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        """Objects beside backupmeta count for nothing."""
+        """Ignore a metadata index file, which does not count towards the totals."""
 
     def add_schema(self, entry: SchemaEntry) -> None:
         self.has_bare_database |= not entry.has_table
@@ -134,6 +135,6 @@ class _Sums:
         self.raw_ranges += 1
         self.families.add(raw_range.cf)
         if len(self.families) > _MAX_FAMILIES:
-            raise CorruptionError(f"names more than {_MAX_FAMILIES} column families")
+            raise CorruptionError(f"the metadata lists more than {_MAX_FAMILIES} column families")
         if self.raw_ranges == 1:
             self.window = KeyRange(raw_range.start_key, raw_range.end_key)

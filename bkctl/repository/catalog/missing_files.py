@@ -1,7 +1,7 @@
-"""Whether a backup's files are there, by one listing: what a copy that was cut off lacks.
+"""Detect backups with missing or truncated files, using one directory listing per backup.
 
-A description that can be read says nothing of its files. So before anything is removed for a
-backup's sake, or built on it, they are counted, and their sizes added up.
+Readable metadata does not prove that the files exist; a copy may have been interrupted. Files are
+therefore counted and their sizes summed before a backup replaces others or is used as a base.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _SUFFIX = ".sst"
 
 
 def find_lacking(storage: Storage, backups: Iterable[BackupSummary]) -> dict[str, BackupSummary]:
-    """Those of complete backups that lack files, by name, as the damaged ones that they are.
+    """Return the backups that have missing or truncated files, by name and marked as corrupt.
 
-    Raises StorageError.
+    Raise StorageError if the storage fails.
     """
     backups = list(backups)
-    found = read_many(partial(_what_is_missing, storage), backups)
+    found = read_many(partial(_describe_missing_files, storage), backups)
     return {
         backup.name: replace(backup, state=BackupState.DAMAGED, remark=missing)
         for backup, missing in zip(backups, found, strict=True)
@@ -33,8 +33,8 @@ def find_lacking(storage: Storage, backups: Iterable[BackupSummary]) -> dict[str
     }
 
 
-def _what_is_missing(storage: Storage, backup: BackupSummary) -> str:
-    """What a backup lacks of its files; empty if it has as many and as much as it describes."""
+def _describe_missing_files(storage: Storage, backup: BackupSummary) -> str:
+    """Describe a backup's missing files; return "" if count and size match its metadata."""
     facts = backup.facts
     backup_dir = open_backup(storage, backup.name)
     files = backup_dir.list_files()
@@ -49,5 +49,5 @@ def _what_is_missing(storage: Storage, backup: BackupSummary) -> str:
     if len(sizes) < facts.files:
         return f"{facts.files - len(sizes)} of its {facts.files} files are missing"
     if facts.files and sum(sizes) < facts.size:
-        return f"its files have {sum(sizes)} bytes in all, not {facts.size}: some are cut short"
+        return f"its files total {sum(sizes)} bytes instead of {facts.size}: some are truncated"
     return ""

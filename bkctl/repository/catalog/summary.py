@@ -1,14 +1,14 @@
-"""One folder of a repository in a few figures: what backup it holds, or why it holds none.
+"""Summarize one directory of a repository: which backup it holds, or why it is not usable.
 
-What is known comes from three objects, each of which may be missing:
+The summary comes from three objects, each of which may be missing:
 
-    backupmeta     makes it a backup; the files, the window of timestamps, the cluster
-    report.json    the same from the run itself, and the store; also of runs that failed; without
-                   it, nobody can tell what a backup of bkctl's may lack
-    backup.lock    who began the run, when, and with what settings; without it, the report tells
-                   which keys were asked for
+    backupmeta     marks the backup as finished; has the files, time range and cluster ID
+    report.json    has the same facts and the store ID, also for failed runs; without it, it is
+                   unknown whether a bkctl backup is missing data
+    backup.lock    records who started the run, when, and with which settings; without it, the
+                   requested key range is taken from the report
 
-A backup may be marked, too, in `tags.json`.
+Pins and tags come from `tags.json`.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 _LARGE_META = 1 << 20
 _reading_large = threading.Lock()
-# Keys in hexadecimal are the longest texts that a claim has: TiKV's have 8 KiB at most.
+# The longest strings in backup.lock are hexadecimal keys, and TiKV keys have at most 8 KiB.
 _MAX_TEXT = 32 << 10
 _USUAL_TEXTS = 256
 
 
 class BackupState(str, Enum):
-    """Whether a folder holds a backup: only a complete one can be used."""
+    """The state of a backup directory; only a complete backup can be used."""
 
     COMPLETE = "complete"
     UNFINISHED = "unfinished"
@@ -68,13 +68,13 @@ class BackupState(str, Enum):
 
 
 class Claim(Struct, frozen=True):
-    """What backup.lock says: who took the backup's name, when, and what for.
+    """The contents of backup.lock: who started the backup, when, and with which settings.
 
-    `window` is the raw user keys the run was limited to. Fields that it lacks are empty, 0 or None.
-    `is_deleted` tells that the folder is being, or was not wholly, deleted, `is_of_several` that
-    the backup is of several stores, `is_parted` that its parts are taken on several machines.
-    `base` is the backup that it goes on from, `merged` the last one that it is merged from.
-    `tables` are the filters of its tables, `key_check` tells its encryption key from others.
+    Missing fields are empty, 0 or None. `window` is the range of raw user keys that the run was
+    limited to. `is_deleted` means that deletion has started, `is_of_several` that the backup covers
+    several stores, and `is_parted` that it is taken per store on several machines. `base` is the
+    base backup, and `merged` the last backup of the merged chain. `tables` are the table filters,
+    and `key_check` is a fingerprint of the encryption key.
     """
 
     host: str = ""
@@ -97,24 +97,26 @@ class Claim(Struct, frozen=True):
 
 
 class BackupFacts(Struct, frozen=True):
-    """What is known of a backup's content; timestamps are TSOs, sizes bytes.
+    """The known properties of a backup's contents; timestamps are TSOs and sizes are bytes.
 
-    `mode` is txn, raw or, if unknown, empty. Ids are None where they are unknown or, as the store
-    of a whole cluster's backup, not one. `window` is the raw user keys the backup was limited to,
-    `cf` the column family of raw ones. `layout` is one of `bkctl.repository.backupmeta.br_compat`,
-    empty where there is no description; `least_br` is the oldest version of br that reads it, if
-    not all do. One that `is_partial` lacks keys that its store had lost: nothing builds on it, and
-    it is taken only where it is named.
+    `mode` is txn, raw, or empty if unknown. An ID is None if it is unknown or not unique, like the
+    store ID of a cluster backup. `window` is the range of raw user keys that the backup was limited
+    to, and `cf` the column family of RawKV data. `layout` is defined in
+    `bkctl.repository.backupmeta.br_compat` and is empty without metadata; `least_br` is the oldest
+    br version that can read the backup, or empty if all can. `is_partial` means that keys are
+    missing because the store was corrupt: such a backup is never a base, and is used only if
+    specified by name.
 
-    An incremental backup builds on the one that it names as its `base`, which ended at
-    `base_end_ts` and whose description had `base_sha256`, and on no other, except one merged from
-    that: `same_as` are the other names that a backup may have as a base, `merged_sha256` is of the
-    one that it was merged from. By hand, or of earlier releases, some name none.
+    An incremental backup depends on the backup named `base`, which ended at `base_end_ts` and whose
+    backupmeta had the hash `base_sha256`. Only a backup merged from that base can replace it:
+    `same_as` lists the other names under which a backup can serve as a base, and `merged_sha256` is
+    the hash of the backup it was merged from. Backups with explicit timestamps, or from earlier
+    releases, may record no base.
 
-    `through` is the TSO up to which what is restored from it has all that the cluster acknowledged:
-    0 where it lacks any, None where nothing is known to speak against its end. `tables` are the
-    filters that it was limited by, `key_check` tells the key that it is encrypted with from others.
-    `br_tables` are the tables of a backup that br took, `sequences` the state of the stores.
+    `through` is the recovery point: the TSO up to which a restore has every acknowledged write. It
+    is 0 if data is missing, and None if nothing suggests that it is earlier than `end_ts`. `tables`
+    are the table filters, and `key_check` is a fingerprint of the encryption key. `br_tables` are
+    the tables of a backup taken by br, and `sequences` the stores' RocksDB sequence numbers.
     """
 
     mode: str = ""
@@ -152,32 +154,32 @@ class BackupFacts(Struct, frozen=True):
 
     @property
     def has_plain_pairs(self) -> bool:
-        """Whether it is of raw pairs without timestamps, which are compared with a base's."""
+        """Whether it holds RawKV data without timestamps, so changes are found by comparison."""
         return self.mode == "raw" and self.api_version in (API_V1, API_V1TTL)
 
     @property
     def is_lacking(self) -> bool:
-        """Whether it is known not to have all that it was asked for."""
+        """Whether the backup may be missing some of the requested data."""
         return self.through == 0
 
     @property
     def reach(self) -> int:
-        """The time that it tells of: its end, or what it is complete through if that is less."""
+        """The earlier of the backup's end timestamp and its recovery point."""
         return min(self.end_ts or 0, self.through or self.end_ts or 0)
 
     @property
     def kind(self) -> str:
-        """`full`, `incr`, `raw` or `log`; empty where nothing tells."""
+        """The backup type: `full`, `incr`, `raw` or `log`, or empty if unknown."""
         if self.mode in MODES and self.start_ts:
             return "incr"
         return "full" if self.mode == "txn" else self.mode
 
 
 class BackupSummary(Struct, frozen=True):
-    """A folder of a repository; `created` is in unix seconds, 0 if unknown.
+    """The summary of one backup directory; `created` is in Unix seconds, 0 if unknown.
 
-    `remark` says why a backup is damaged, or what else is odd about it; mostly it is empty.
-    `is_running` is whether a run still writes an unfinished one, None where nothing tells.
+    `remark` explains why the backup is corrupt or otherwise unusual, and is normally empty.
+    `is_running` says whether an unfinished backup is still being written, and is None if unknown.
     """
 
     name: str
@@ -191,19 +193,21 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def is_complete(self) -> bool:
-        """Whether this is a backup, whole as far as its description tells."""
+        """Whether the backup is finished and its metadata is valid."""
         return self.state is BackupState.COMPLETE
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is complete, and not partial for damage of its store."""
+        """Whether the backup is complete and was not taken with keys missing
+        from a corrupt store.
+        """
         return self.is_complete and not self.facts.is_partial
 
     @property
     def as_of(self) -> int:
-        """The latest time that it can tell of: its end, unless it was made before that came.
+        """The backup's end timestamp, or its creation time if the end was then in the future.
 
-        It orders backups of one `reach`, between which keys may have gone without a commit.
+        It orders backups with equal `reach`, between which keys may have vanished without a commit.
         """
         end_ts = self.facts.end_ts or 0
         if not 0 < self.created * 1000 < physical_ms(end_ts):
@@ -211,12 +215,12 @@ class BackupSummary(Struct, frozen=True):
         return max(self.facts.reach, compose(int(self.created * 1000)))
 
     def is_of(self, store_id: int) -> bool:
-        """Whether it is a backup of that store, and of no other beside it."""
+        """Return whether this is a single-store backup of `store_id`."""
         return self.facts.store_id == store_id
 
     @property
     def weight(self) -> int:
-        """How many bytes its texts take beyond what those of a backup mostly do."""
+        """The bytes by which the summary's text fields exceed their typical size."""
         claim, facts = self.claim or Claim(), self.facts
         texts = (
             *self.marks.tags,
@@ -237,7 +241,9 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def claimed_by(self) -> str:
-        """Who began it: `host HOST, pid PID, since TIME`, as far as that is known."""
+        """The known parts of `host HOST, pid PID, since TIME` for the run that
+        started the backup.
+        """
         claim = self.claim or Claim()
         parts = (
             claim.host and f"host {claim.host}",
@@ -248,14 +254,14 @@ class BackupSummary(Struct, frozen=True):
 
 
 def damaged(name: str, remark: str) -> BackupSummary:
-    """The summary of a folder of which nothing can be read."""
+    """Return the summary of a backup directory that cannot be read at all."""
     return BackupSummary(name, BackupState.DAMAGED, remark, None, BackupFacts(), 0.0)
 
 
 def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
-    """Read a folder's descriptions; damage is told in the summary, not raised.
+    """Read a backup directory's metadata and return its summary.
 
-    Raises StorageError where the storage fails.
+    Corruption is reported in the summary. Raise StorageError if the storage fails.
     """
     meta_info = storage.stat(backup_dir.object_name(META_NAME))
     state, remark = BackupState.UNFINISHED, ""
@@ -281,16 +287,16 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
     except CorruptionError as e:
         remark = remark or str(e)
     if meta and report and report.backupmeta_sha256 not in (b"", meta.sha256):
-        # A flipped bit in its end would make another backup the newest.
+        # A flipped bit in the end timestamp could change which backup is the newest.
         meta, state = None, BackupState.DAMAGED
-        remark = f"{backup_dir.where}: {META_NAME}: its SHA-256 is not the one in {REPORT_NAME}"
+        remark = f"{backup_dir.where}: {META_NAME}: the file's SHA-256 does not match {REPORT_NAME}"
     modified = meta_info.modified if meta_info is not None else 0.0
     created = report.started_at + report.seconds if report and report.started_at else modified
-    facts = _facts_of_meta(meta, report, claim) if meta else _facts_of_run(report, claim)
+    facts = _facts_from_meta(meta, report, claim) if meta else _facts_from_run(report, claim)
     if state is BackupState.UNFINISHED:
         remark = _why_unfinished(backup_dir, claim, report, remark)
     elif state is BackupState.COMPLETE:
-        remark = remark or _odd_about(facts, report)
+        remark = remark or _completeness_remark(facts, report)
     marks = NO_MARKS
     if meta_info is not None:
         try:
@@ -299,7 +305,7 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
             marks, remark = UNREADABLE, remark or str(e)
     running = None
     if state is BackupState.UNFINISHED and claimed is not None and claim is not None:
-        facts = _with_stored(facts, backup_dir)
+        facts = _with_stored_files(facts, backup_dir)
         if not (claim.is_parted or claim.is_deleted):
             running = is_running(storage, claimed, claim.cluster_id, claim.store_id)
     return BackupSummary(backup_dir.name, state, remark, claim, facts, created, marks, running)
@@ -324,60 +330,60 @@ def _summarize_log(
 def _why_unfinished(
     backup_dir: BackupDir, claim: Claim | None, report: Report | None, remark: str
 ) -> str:
-    """What there is to say of a folder without a backupmeta; `remark` is what was found before."""
+    """Return the remark for a directory without backupmeta; `remark` is an earlier finding."""
     if claim is not None and claim.is_deleted:
-        return "its deletion was cut off; bkctl prune finishes it"
+        return "deletion of this backup was interrupted; run bkctl prune to finish it"
     if remark:
         return remark
     if claim is None:
-        found = f"it has no {META_NAME} and no trace of a run; perhaps no backup at all"
+        found = f"the directory has no {META_NAME} and no trace of a run; it may not be a backup"
         return found if report is None else ""
     return _parts_remark(backup_dir) if claim.is_parted else ""
 
 
-def _odd_about(facts: BackupFacts, report: Report | None) -> str:
+def _completeness_remark(facts: BackupFacts, report: Report | None) -> str:
     if facts.is_partial:
-        return "partial: keys are missing, as its store was damaged"
+        return "partial backup: keys are missing because the store was corrupt"
     if not facts.is_lacking:
         return ""
     if report is None:
-        return f"its {REPORT_NAME} is missing: nobody can tell whether it has all"
-    return "it may lack keys or writes; latest is another one, if there is any"
+        return f"its {REPORT_NAME} is missing, so it is unknown whether the backup has all data"
+    return "the backup may be missing keys or writes; 'latest' prefers other backups"
 
 
-def _with_stored(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts:
-    """The facts of a run that is not finished, with the files that are there."""
+def _with_stored_files(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts:
+    """Return an unfinished backup's facts with the count and size of its stored SST files."""
     sizes = [info.size for info in backup_dir.list_files() if info.name.endswith(".sst")]
     return replace(facts, files=len(sizes), size=sum(sizes))
 
 
 def _parts_remark(backup_dir: BackupDir) -> str:
-    """Of how many stores there are parts, for a backup that is not sealed."""
+    """Return a remark that counts the per-store backups of a backup that is not sealed."""
     names = (info.name for info in backup_dir.list_files())
     count = sum(f"/{PARTS_FOLDER}/" in name and name.endswith(".state") for name in names)
-    return f"parts: {count}, not sealed yet (bkctl seal)"
+    return f"per-store backups: {count}, not sealed yet (run bkctl seal to finalize the backup)"
 
 
 def _read_figures(backup_dir: BackupDir, size: int) -> MetaFigures:
-    """Read a backup's figures; of large ones one at a time, as each of them takes memory."""
+    """Read a backup's totals; large backupmeta files are read one at a time to save memory."""
     with contextlib.nullcontext() if size < _LARGE_META else _reading_large:
         return read_figures(backup_dir)
 
 
-class _Begun(Struct, frozen=True):
+class _ClaimSettings(Struct, frozen=True):
     settings: dict[str, Any]
 
 
 def settings_in(claim: bytes) -> dict[str, Any]:
-    """The settings that a run wrote down in backup.lock; empty where there are none of use."""
+    """Return the run's settings from the contents of backup.lock; empty if they are invalid."""
     try:
-        return decode(claim, _Begun).settings
+        return decode(claim, _ClaimSettings).settings
     except ValueError:
         return {}
 
 
 def parse_claim(data: bytes | None) -> Claim | None:
-    """Read backup.lock; None where there is none, an empty claim where it says nothing of use."""
+    """Parse backup.lock; return None if `data` is None, and an empty Claim if it is invalid."""
     if data is None:
         return None
     try:
@@ -416,7 +422,7 @@ def parse_claim(data: bytes | None) -> Claim | None:
 
 
 def _joined(texts: object) -> str:
-    """A list of texts as one, that differs where the lists do; empty for what is none."""
+    """Return a string that identifies a list of strings; empty if `texts` is not such a list."""
     if not isinstance(texts, list) or not texts:
         return ""
     text = " ".join(map(repr, texts))
@@ -424,7 +430,7 @@ def _joined(texts: object) -> str:
 
 
 def _text(fields: dict[str, object], name: str) -> str:
-    """A text, or the last one of a list; empty where there is none of use."""
+    """Return a string field, or the last item of a list field; empty if it is invalid."""
     value = fields.get(name, "")
     if isinstance(value, list) and value:
         value = value[-1]
@@ -439,11 +445,11 @@ def _count(fields: dict[str, object], name: str) -> int | None:
     return None
 
 
-def _facts_of_meta(meta: MetaFigures, report: Report | None, claim: Claim | None) -> BackupFacts:
+def _facts_from_meta(meta: MetaFigures, report: Report | None, claim: Claim | None) -> BackupFacts:
     totals = meta.totals
     claim = claim or Claim()
-    window = claim.window or meta.window or _asked_for(report)
-    # All that several stores had may have come from one of them.
+    window = claim.window or meta.window or _requested_range(report)
+    # A backup of several stores may happen to have files from only one of them.
     named = None if claim.is_of_several else meta.store_id
     base = (report.base if report else "") or claim.base
     return BackupFacts(
@@ -468,7 +474,7 @@ def _facts_of_meta(meta: MetaFigures, report: Report | None, claim: Claim | None
         is_merged=bool(claim.merged or (report and report.merged_from)),
         merged_sha256=report.merged_sha256 if report else b"",
         same_as=_other_names(report, claim),
-        through=_through(report, meta),
+        through=_recovery_point(report, meta),
         tables=claim.tables,
         key_check=claim.key_check,
         api_version=meta.api_version,
@@ -477,8 +483,8 @@ def _facts_of_meta(meta: MetaFigures, report: Report | None, claim: Claim | None
     )
 
 
-def _asked_for(report: Report | None) -> KeyRange | None:
-    """From where to where a run was to back up, by what it did and did not; None if none tells."""
+def _requested_range(report: Report | None) -> KeyRange | None:
+    """Return the key range that the run was asked to back up, or None if it is not recorded."""
     if report is None or not report.covered:
         return None
     covered = [each.keys for each in report.covered]
@@ -486,7 +492,7 @@ def _asked_for(report: Report | None) -> KeyRange | None:
     return KeyRange(asked[0].start_key, asked[-1].end_key)
 
 
-def _through(report: Report | None, meta: MetaFigures) -> int | None:
+def _recovery_point(report: Report | None, meta: MetaFigures) -> int | None:
     if report is None:
         return 0 if meta.is_own else None
     if report.complete_through is not None:
@@ -494,7 +500,7 @@ def _through(report: Report | None, meta: MetaFigures) -> int | None:
     return 0 if report.uncovered else told_through(report, meta.end_version)
 
 
-def _facts_of_run(report: Report | None, claim: Claim | None) -> BackupFacts:
+def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:
     claim = claim or Claim()
     if report is None:
         return BackupFacts(
@@ -527,6 +533,6 @@ def _facts_of_run(report: Report | None, claim: Claim | None) -> BackupFacts:
 
 
 def _other_names(report: Report | None, claim: Claim) -> tuple[str, ...]:
-    """What it was called when it was taken, as folders are renamed, and what it stands for."""
+    """Return a backup's aliases: its original name, and the backup that it was merged from."""
     names = [claim.merged, *(() if report is None else (report.name, *report.merged_from[-1:]))]
     return tuple(dict.fromkeys(name for name in names if name))

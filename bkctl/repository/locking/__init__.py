@@ -1,1 +1,1 @@
-"""Repository locks, which keep conflicting runs apart."""
+"""Repository locks, which prevent conflicting runs from writing at the same time."""

@@ -1,12 +1,12 @@
-"""One lock: an object that says who holds it, with a counter that is moved on every 20 seconds.
+"""Implement one lock as a storage object with its holder and a heartbeat every 20 seconds.
 
-Taking it is a `create`, and everything after that an `exchange` of the content last seen, so of any
-number of runs one succeeds. A lock is taken over when its holder is gone for certain (same host, no
-such process) or when its counter stood still for two minutes of watching. Clocks of hosts are not
-compared for that: times only decide whether watching is worth the wait.
+The lock is acquired with `create` and then changed only by compare-and-swap (`exchange`), so only
+one of several runs succeeds. It is taken over if its holder has certainly exited (same host, no
+such process), or if the heartbeat counter is seen not to change for two minutes. Clocks of
+different hosts only decide whether that wait is worthwhile.
 
-A holder whose heartbeats do not get through may lose the lock. It finds out by `check`, which it
-calls before every step that cannot be taken back.
+A holder whose heartbeats fail may lose the lock. It detects this by calling `check` before every
+irreversible step.
 """
 
 from __future__ import annotations
@@ -30,15 +30,16 @@ _TRIES = 10
 
 
 class LockLostError(StorageError):
-    """Another run has taken the lock over, as this one's heartbeats did not get through."""
+    """Another run took over the lock because this run's heartbeats did not reach the storage."""
 
 
 class Timing(Struct, frozen=True):
-    """Seconds, and the clocks that count them.
+    """The lock's intervals in seconds, and the clock functions that measure them.
 
-    A heartbeat every `heartbeat`; a holder is dead after `dead_after` without one, looked for every
-    `poll`; letting go of the lock may take `release`, then it is left to be taken over. Who stepped
-    back before another one tries again after about `again`.
+    A holder sends a heartbeat every `heartbeat` seconds and counts as dead after `dead_after`
+    without one, which is polled every `poll`. Releasing may take up to `release`; after that the
+    lock is left to be taken over. A run that backed off from a conflict retries after about
+    `again`.
     """
 
     heartbeat: float = 20.0
@@ -52,10 +53,9 @@ class Timing(Struct, frozen=True):
 
 
 class Lockable(Struct, frozen=True):
-    """What is locked: the lock's name in the storage, and what messages call it.
+    """A lockable resource: `name` is the lock object and `what` describes it in messages.
 
-    `rivals` are the locks that exclude this one, as well as its like: an object, or those of a
-    folder (with a `/`).
+    `rivals` is another lock object that conflicts with it, or a directory of them (ending in `/`).
     """
 
     name: str
@@ -67,7 +67,7 @@ WHOLE_REPOSITORY = Lockable(REPOSITORY_LOCK_NAME, "the repository", f"{LOCKS_FOL
 
 
 class RepositoryLock:
-    """One run's hold on a repository; `renew` and `check` may be called from any thread."""
+    """One run's lock on a repository; `renew` and `check` are thread-safe."""
 
     def __init__(
         self,
@@ -86,9 +86,10 @@ class RepositoryLock:
         self._lost: LockLostError | None = None
 
     def acquire(self) -> None:
-        """Take the lock, over from a dead holder if need be.
+        """Acquire the lock, taking it over from a dead holder if necessary.
 
-        May watch a lock that looks left behind for `dead_after`. Raises RepositoryLockedError.
+        A lock that looks stale is watched for up to `dead_after` seconds. Raise
+        RepositoryLockedError if a live run holds it.
         """
         holder = this_process(self._command, self.timing.wall())
         for _ in range(_TRIES):
@@ -106,21 +107,24 @@ class RepositoryLock:
         self._renewed = self.timing.monotonic()
 
     def _take_over(self, seen: bytes, holder: Holder) -> bool:
-        """Be the holder in place of a dead one; False if another run was faster."""
+        """Replace a dead holder with `holder`; return False if another run did so first."""
         self._begin(holder)
         try:
             self._storage.exchange(self.of.name, seen, self._content)
         except ChangedError:
             return False
         dead = parse_holder(seen)
-        self._notify(f"{self._storage.url}: took over the lock of {dead.describe()}, which is dead")
+        self._notify(
+            f"{self._storage.url}: took over the lock of {dead.describe()}, which is no "
+            "longer running"
+        )
         return True
 
     def find_dead(self, *, as_rival: bool = False) -> bytes | None:
-        """What a dead holder has left there; None if there is no lock.
+        """Return the lock's contents if its holder is dead, or None if the lock does not exist.
 
-        Nor is there one `as_rival` that is only being cleared away. May watch it as `acquire` does.
-        Raises RepositoryLockedError where the holder is alive.
+        With `as_rival`, a lock that is being removed also counts as absent. This may wait as
+        `acquire` does. Raise RepositoryLockedError if the holder is alive.
         """
         seen = self._read()
         if seen is None or (as_rival and parse_holder(seen).is_clearing):
@@ -128,9 +132,10 @@ class RepositoryLock:
         return seen if self._is_dead(parse_holder(seen), seen) else None
 
     def clear(self, dead: bytes | None) -> bool:
-        """Remove what `find_dead` found of a rival; False if one has come since.
+        """Remove the stale lock that `find_dead` returned; return False if it has a new holder.
 
-        It is taken over for that, and then let go: not every service can compare and delete in one.
+        The lock is taken over and then released, because not every storage service can compare and
+        delete atomically.
         """
         seen = self._read()
         if seen is None or parse_holder(seen).is_clearing:
@@ -148,7 +153,7 @@ class RepositoryLock:
             return None
 
     def _is_dead(self, holder: Holder, seen: bytes) -> bool:
-        """Whether the holder is dead; False if the lock is gone. Raises if someone is alive."""
+        """Return True if the holder is dead, False if the lock is gone; raise if it is alive."""
         life = holder.life()
         if life is Life.ALIVE:
             raise self._locked(holder)
@@ -157,16 +162,16 @@ class RepositoryLock:
         info = self._storage.stat(self.of.name)
         if info is None:
             return False
-        # The storage's clock against ours: a difference costs a needless wait, or a later try.
+        # This compares the storage's clock with the local one; skew only causes a wait or a retry.
         if abs(self.timing.wall() - info.modified) < self.timing.dead_after:
             raise self._locked(holder)
-        return self._stands_still(holder, seen)
+        return self._heartbeat_has_stopped(holder, seen)
 
-    def _stands_still(self, holder: Holder, seen: bytes) -> bool:
+    def _heartbeat_has_stopped(self, holder: Holder, seen: bytes) -> bool:
         timing = self.timing
         self._notify(
-            f"{self._storage.url}: the lock of {holder.describe()} looks left behind; watching it "
-            f"for {timing.dead_after:.0f} s before it is taken over"
+            f"{self._storage.url}: the lock of {holder.describe()} looks stale; watching it for "
+            f"{timing.dead_after:.0f} s before taking it over"
         )
         until = timing.monotonic() + timing.dead_after
         while timing.monotonic() < until:
@@ -184,7 +189,7 @@ class RepositoryLock:
         )
 
     def renew(self) -> None:
-        """Give a sign of life. Raises LockLostError, once and for all, if the lock is another's."""
+        """Send a heartbeat. Once the lock is lost, always raise LockLostError."""
         with self._threads:
             if self._lost is not None:
                 raise self._lost
@@ -202,16 +207,16 @@ class RepositoryLock:
             self._holder, self._renewed = following, now
 
     def check(self) -> None:
-        """Make sure that the lock is still ours, and will be for a while; errors as for `renew`.
+        """Confirm that this run still holds the lock, or raise LockLostError.
 
-        To be called right before what cannot be taken back.
+        Call this immediately before an irreversible step.
         """
         if self._storage.discards:
             return
         if self.timing.monotonic() - self._renewed >= self.timing.heartbeat:
             self.renew()
             return
-        # Services allow few changes of one object a second, and reads without end.
+        # Only read the lock: storage services limit the writes per second to one object.
         with self._threads:
             seen = self._read()
             if self._lost is None and not self._is_ours(seen):
@@ -220,7 +225,7 @@ class RepositoryLock:
                 raise self._lost
 
     def release(self) -> None:
-        """Let go of the lock; if it is not ours, nothing happens. Raises StorageError."""
+        """Release the lock if this run still holds it. Raise StorageError on failure."""
         with self._threads, suppress(LockLostError):
             if self._lost is None:
                 self._exchange(None)
@@ -229,7 +234,7 @@ class RepositoryLock:
         try:
             self._storage.exchange(self.of.name, self._content, new)
         except ChangedError:
-            # Perhaps by ourselves, in a call that failed without an answer.
+            # This run may have changed it, in a request whose response was lost.
             seen = self._read()
             if seen is None or not self._is_ours(seen):
                 raise self._lock_lost(seen) from None
@@ -243,8 +248,10 @@ class RepositoryLock:
         return seen is not None and parse_holder(seen).token == self._holder.token
 
     def _lock_lost(self, seen: bytes | None) -> LockLostError:
-        what = "is gone" if seen is None else f"was taken over by {parse_holder(seen).describe()}"
+        what = (
+            "was removed" if seen is None else f"was taken over by {parse_holder(seen).describe()}"
+        )
         return LockLostError(
-            f"{self._storage.url}: this run's lock {what}; nothing more is changed there, "
-            "run the command again"
+            f"{self._storage.url}: this run's repository lock {what}, so it stopped changing the "
+            "repository; run the command again"
         )

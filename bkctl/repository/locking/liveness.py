@@ -1,7 +1,7 @@
-"""Whether the run that writes an unfinished backup is still there.
+"""Determine whether the process that writes an unfinished backup is still running.
 
-`backup.lock` names the process that began it, for good; a run that took it up again is only known
-by the lock of its store, whose heartbeat also tells of other hosts.
+`backup.lock` only names the process that started the backup. A run that resumed it is known only
+from the store's repository lock, whose heartbeat also works across hosts.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import open_stored
 
 _MAX_LOCK_BYTES = 64 << 10
-# Hosts' clocks differ: a heartbeat that looks this old proves nothing.
+# Allow for clock skew between hosts; an older heartbeat does not prove that a run is alive.
 _RECENT = 3 * Timing().dead_after
 
 
 def is_running(storage: Storage, claim: bytes, cluster_id: int, store_id: int) -> bool | None:
-    """Whether a run still writes what `claim` was written for; None where nothing tells.
+    """Return whether the backup with the backup.lock contents `claim` is running; None if unknown.
 
-    `store_id` is 0 for a backup of several stores. Raises StorageError where the storage fails.
+    `store_id` is 0 for a backup of several stores. Raise StorageError if the storage fails.
     """
-    beginner = parse_holder(claim)
-    if not beginner.boot_id:
+    starter = parse_holder(claim)
+    if not starter.boot_id:
         return None
-    if beginner.life() is Life.ALIVE:
+    if starter.life() is Life.ALIVE:
         return True
     names = (of_store(cluster_id, store_id).name, WHOLE_REPOSITORY.name)
     found = [holder for name in names if (holder := _holder(storage, name)) is not None]
     holders = [holder for holder in found if holder.life() is not Life.GONE]
     since = format_time(time.time() - _RECENT)
-    if any(_process(each) == _process(beginner) and each.heartbeat_at > since for each in holders):
+    if any(_process(each) == _process(starter) and each.heartbeat_at > since for each in holders):
         return True
     return None if holders else False
 

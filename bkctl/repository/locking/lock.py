@@ -1,16 +1,17 @@
-"""The locks of a repository: which runs may write there at once.
+"""Acquire the repository locks that decide which runs may write concurrently.
 
-    bkctl.lock                        all of it: for prune, delete, merge and seal
-    .bkctl-locks/store-CLUSTER-ID     for backups of one store (ID 0: of a cluster's stores as one)
-    .bkctl-locks/marks-TOKEN          for whoever pins or tags, any number at once
+    bkctl.lock                      the entire repository: for prune, delete, merge and seal
+    .bkctl-locks/store-CLUSTER-ID   backups of one store (ID 0: of all stores of a cluster)
+    .bkctl-locks/marks-TOKEN        changes to pins and tags, any number at once
 
-The first one excludes those in the folder, and each of them only itself and the first. A storage
-creates one object at a time, so each side creates its own lock, then looks for the other's, and
-steps back if it finds one. Never do both go on: whoever creates its lock last finds the other one.
-That both step back can happen; a backup then tries again after a moment, all others at once.
+bkctl.lock conflicts with every lock in the directory; those conflict only with themselves and with
+bkctl.lock. A storage cannot create several objects atomically, so a run creates its own lock, then
+looks for conflicting locks, and backs off if it finds one. Two runs never both proceed, because the
+later one sees the earlier lock. Both may back off; a backup then retries after a short delay, and
+other commands retry immediately.
 
-`lock_object` tells how a single lock is held, lost, and taken over from the dead. Those of the
-other side are only cleared away, by a holder that says so and is in nobody's way.
+The `lease` module describes how a single lock is held, lost and taken over. A stale conflicting
+lock is only removed, by a temporary holder that is marked as such and blocks no other run.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ from bkctl.repository.locking.lease import Timing as Timing
 from bkctl.storage.base import NotFoundError, Storage
 
 _TRIES = 10
-_MAX_NAP = 1.0
+_MAX_SLEEP = 1.0
 
 
 def of_store(cluster_id: int, store_id: int) -> Lockable:
-    """What a backup of one store locks; `store_id` is 0 for that of a cluster, or if unknown."""
+    """Return the lock for backups of one store; `store_id` is 0 for a cluster or if unknown."""
     whose = f"store {store_id}" if store_id else "the cluster"
     return Lockable(
         f"{LOCKS_FOLDER}/store-{cluster_id}-{store_id}.lock",
@@ -47,7 +48,7 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
 
 
 def of_marks() -> Lockable:
-    """What a run locks that changes marks: it only keeps those away that remove backups."""
+    """Return a new lock for changing pins and tags, which conflicts only with bkctl.lock."""
     name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
 
@@ -67,28 +68,29 @@ def repository_lock(
     wait: float = 0.0,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[RepositoryLock]:
-    """Hold the lock within the block, its heart beating in a thread; `command` is for messages.
+    """Hold a repository lock during the `with` block, sending heartbeats from a thread.
 
-    A storage that keeps nothing needs none. `notify` is told, in a line, of a wait and of a lock
-    taken over. Raises RepositoryLockedError where another run holds it, or one that excludes it,
-    and does so for `wait` seconds, CancelledError where `is_cancelled` meanwhile.
+    `command` names this run in messages. No lock is taken on a storage that discards its data.
+    `notify` receives a message about each wait or takeover. Raise RepositoryLockedError if a
+    conflicting lock is still held after `wait` seconds, or CancelledError if `is_cancelled` becomes
+    true while waiting.
     """
-    timing = _breaking_off(timing or Timing(), is_cancelled)
+    timing = _with_cancellable_sleep(timing or Timing(), is_cancelled)
     lock = RepositoryLock(storage, command, timing, notify, of)
     if storage.discards:
         yield lock
         return
     Taking(storage, command, timing, notify, lock).take_within(wait)
-    heart = _Heart(lock)
-    heart.start()
+    heartbeat_thread = _HeartbeatThread(lock)
+    heartbeat_thread.start()
     try:
         yield lock
     finally:
-        heart.stop()
+        heartbeat_thread.stop()
 
 
-def _breaking_off(timing: Timing, is_cancelled: Callable[[], bool]) -> Timing:
-    """A timing whose sleep ends with CancelledError once the run is to stop."""
+def _with_cancellable_sleep(timing: Timing, is_cancelled: Callable[[], bool]) -> Timing:
+    """Return `timing` with a sleep function that raises CancelledError on cancellation."""
 
     def check() -> None:
         if is_cancelled():
@@ -97,15 +99,15 @@ def _breaking_off(timing: Timing, is_cancelled: Callable[[], bool]) -> Timing:
     def sleep(seconds: float) -> None:
         while seconds > 0:
             check()
-            timing.sleep(min(seconds, _MAX_NAP))
-            seconds -= _MAX_NAP
+            timing.sleep(min(seconds, _MAX_SLEEP))
+            seconds -= _MAX_SLEEP
         check()
 
     return replace(timing, sleep=sleep)
 
 
 class Taking:
-    """Takes a lock that others exclude."""
+    """Acquires a repository lock while making sure that no conflicting lock is held."""
 
     def __init__(
         self,
@@ -119,10 +121,10 @@ class Taking:
         self._notify, self._lock = notify, lock
 
     def take_within(self, wait: float) -> None:
-        """Take it, trying for so many seconds."""
+        """Acquire the lock, retrying for up to `wait` seconds."""
         timing = self._timing
         until = timing.monotonic() + wait
-        is_told = False
+        has_notified = False
         while True:
             try:
                 self.take()
@@ -131,19 +133,19 @@ class Taking:
                 left = until - timing.monotonic()
                 if left <= 0:
                     raise
-                if not is_told:
+                if not has_notified:
                     self._notify(f"{str(e).removesuffix(ADVICE)}; waiting {left:.0f} s at most")
-                    is_told = True
-            # Apart from others that wait for the same.
+                    has_notified = True
+            # Add jitter, so that waiting runs do not retry at the same moment.
             timing.sleep(min(left, timing.poll * random.uniform(0.5, 1.5)))
 
     def take(self) -> None:
-        """Take it, or raise RepositoryLockedError."""
+        """Acquire the lock, or raise RepositoryLockedError."""
         for _ in range(_TRIES):
             dead = {rival.of.name: rival.find_dead(as_rival=True) for rival in self._rivals()}
             self._lock.acquire()
             try:
-                # Only now is it certain that none comes that does not see ours.
+                # Check again: only from now on is every new run certain to see this lock.
                 is_alone = all(rival.clear(dead.get(rival.of.name)) for rival in self._rivals())
             except BaseException:
                 with suppress(StorageError):
@@ -155,11 +157,12 @@ class Taking:
             if self._lock.of.rivals == REPOSITORY_LOCK_NAME:
                 self._timing.sleep(self._timing.again * random.uniform(0.5, 1.5))
         raise RepositoryLockedError(
-            f"{self._storage.url}: {self._lock.of.what} is wanted by several runs at once{ADVICE}"
+            f"{self._storage.url}: cannot lock {self._lock.of.what}: another run keeps trying to "
+            f"lock it at the same time{ADVICE}"
         )
 
     def _rivals(self) -> list[RepositoryLock]:
-        """The locks that exclude this one, as far as there are any now."""
+        """Return the locks that may currently conflict with this one."""
         rivals = self._lock.of.rivals
         names = [rivals] if rivals else []
         if rivals.endswith("/"):
@@ -169,10 +172,10 @@ class Taking:
         return [RepositoryLock(*about, Lockable(name, "the repository")) for name in names]
 
 
-class _Heart(threading.Thread):
-    """Renews a lock until it is stopped, then lets go of it.
+class _HeartbeatThread(threading.Thread):
+    """A thread that renews a lock until it is stopped, and then releases it.
 
-    A thread of its own, as the storage may take its time and neither work nor end may wait for it.
+    It keeps a slow storage from delaying the run's work or its exit.
     """
 
     def __init__(self, lock: RepositoryLock) -> None:
@@ -182,13 +185,13 @@ class _Heart(threading.Thread):
 
     def run(self) -> None:
         while not self._stopped.wait(self._lock.timing.heartbeat):
-            # What fails now may succeed the next time; `check` has the last word.
+            # A failed heartbeat may succeed next time; `check` decides whether the lock is lost.
             with suppress(StorageError):
                 self._lock.renew()
         with suppress(StorageError):
             self._lock.release()
 
     def stop(self) -> None:
-        """Let go of the lock, or of the attempt after `release` seconds."""
+        """Release the lock, waiting at most `Timing.release` seconds."""
         self._stopped.set()
         self.join(self._lock.timing.release)

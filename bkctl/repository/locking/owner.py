@@ -1,11 +1,11 @@
-"""Who holds a repository: the content of its lock, and whether that process is still there.
+"""Record the holder of a repository lock, and determine whether that process is still running.
 
     {"bkctl", "host", "pid", "process_started", "boot_id", "pid_namespace", "command",
      "token", "started_at", "heartbeat", "heartbeat_at", "is_clearing"}
 
-`process_started` is in clock ticks since the machine's start, as `/proc/<pid>/stat` has it. With
-the id of that start and of the process's namespace it names one process for good: a pid alone may
-have been given to another one since, or mean another one in a container.
+`process_started` is in clock ticks since boot, as in `/proc/<pid>/stat`. Together with the boot ID
+and the PID namespace it identifies a process uniquely; a PID alone may have been reused, or may
+refer to another process in a container.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAX_PID = (1 << 31) - 1
 
 
 class Life(Enum):
-    """What can be proved of a process: that it is gone, that it is there, or nothing."""
+    """Whether a process has provably exited, is provably running, or neither."""
 
     GONE = "gone"
     ALIVE = "alive"
@@ -38,10 +38,10 @@ class Life(Enum):
 
 
 class Holder(Struct, frozen=True):
-    """A lock's content; what another program wrote there leaves fields empty or 0.
+    """The contents of a lock object; missing or invalid fields are empty or 0.
 
-    `heartbeat` goes up while it lives. With `is_clearing` it has taken over a dead one's lock only
-    to remove it. Times are the holder's own clock's, for people only.
+    `heartbeat` increases while the holder runs. `is_clearing` means that it took over a stale lock
+    only to remove it. Times come from the holder's clock and are only for display.
     """
 
     bkctl: str = ""
@@ -58,18 +58,18 @@ class Holder(Struct, frozen=True):
     is_clearing: bool = False
 
     def encode(self) -> bytes:
-        """The lock's content."""
+        """Return the JSON contents of the lock object."""
         return json.dumps(asdict(self)).encode()
 
     def identity(self) -> dict[str, object]:
-        """Which process it is, for a record that has no heartbeat; `parse_holder` reads it."""
+        """Return the fields that identify the process, in a form that `parse_holder` can read."""
         fields = asdict(self)
         for name in ("token", "heartbeat", "heartbeat_at", "is_clearing"):
             del fields[name]
         return fields
 
     def describe(self) -> str:
-        """Who it is, for a message: `bkctl backup on host H, pid P, since T, …`."""
+        """Describe the holder for a message, as in `bkctl backup on host H, pid P, since T`."""
         parts = (
             self.host and f"on host {self.host}",
             self.pid and f"pid {self.pid}",
@@ -78,11 +78,12 @@ class Holder(Struct, frozen=True):
         )
         known = ", ".join(part for part in parts if part)
         return (
-            f"{f'bkctl {self.command}' if self.command else 'a run'} {known or 'of unknown host'}"
+            f"{f'bkctl {self.command}' if self.command else 'a run'} "
+            f"{known or 'on an unknown host'}"
         )
 
     def life(self) -> Life:
-        """Whether the process is gone, as far as that can be told from here."""
+        """Return whether the holder's process is running, if this host can determine that."""
         here = _this_place()
         if not self.boot_id or (self.host, self.boot_id, self.pid_namespace) != here:
             return Life.UNKNOWN
@@ -93,16 +94,16 @@ class Holder(Struct, frozen=True):
         except ProcessLookupError:
             return Life.GONE
         except OSError:
-            pass  # it is there, and someone else's
+            pass  # the process exists, but belongs to another user
         started, state = _process_stat(self.pid)
         if not started:
             return Life.UNKNOWN
-        is_it = started == self.process_started and state not in _DEAD_STATES
-        return Life.ALIVE if is_it else Life.GONE
+        is_same_process = started == self.process_started and state not in _DEAD_STATES
+        return Life.ALIVE if is_same_process else Life.GONE
 
 
 def this_process(command: str, now: float) -> Holder:
-    """Describe this process as a holder with a token of its own; `now` is in unix seconds."""
+    """Return a Holder for this process with a new token; `now` is in Unix seconds."""
     host, boot_id, pid_namespace = _this_place()
     moment = format_time(now)
     return Holder(
@@ -120,12 +121,12 @@ def this_process(command: str, now: float) -> Holder:
 
 
 def format_time(now: float) -> str:
-    """A moment in unix seconds as `2026-11-23T10:15:00Z`."""
+    """Format Unix seconds as `2026-11-23T10:15:00Z`."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now))
 
 
 def parse_holder(data: bytes) -> Holder:
-    """Read a lock's content, which anyone may have written."""
+    """Parse the untrusted contents of a lock object, ignoring invalid fields."""
     try:
         fields = loads(data)
     except ValueError:
@@ -149,7 +150,7 @@ def _is_sane(value: str | int) -> bool:
 
 
 def _this_place() -> tuple[str, str, str]:
-    """Host, id of its start and of the namespace of pids; empty where the system tells none."""
+    """Return the host name, boot ID and PID namespace; unavailable values are empty."""
     boot_id = pid_namespace = ""
     with suppress(OSError):
         boot_id = _BOOT_ID.read_text().strip()
@@ -159,7 +160,7 @@ def _this_place() -> tuple[str, str, str]:
 
 
 def _process_stat(pid: int) -> tuple[int, str]:
-    """When a process started, and its state; 0 where the system does not tell."""
+    """Return a process's start time in clock ticks and its state, or (0, "") if unavailable."""
     try:
         # The name in parentheses may hold anything, parentheses too.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()

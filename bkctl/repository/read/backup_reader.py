@@ -1,7 +1,7 @@
-"""What backups hold of a range of keys, read out of their files key by key.
+"""Read a key range from the SST files of a backup or a backup chain, one key at a time.
 
-A backup has one version of each key, a put or, if it is incremental, perhaps a delete, and its
-files of one family do not overlap.
+A backup has one version of each key: a put or, in an incremental backup, possibly a delete. Its
+files of one column family do not overlap.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _Pairs = Iterator[tuple[bytes, bytes]]
 
 
 class Version(Struct, frozen=True):
-    """What a backup says of a raw user key; `value` None is that it is deleted.
+    """The version of a raw user key in a backup; `value` is None if the key is deleted.
 
-    `commit_ts` is a TSO, 0 where none is known. `expiry` is the unix second in which a raw pair's
-    time to live is over, 0 for never; `has_expired` tells that it was.
+    `commit_ts` is a TSO, 0 if unknown. `expiry` is the Unix second at which a RawKV TTL ends, 0 for
+    never. `has_expired` means that the TTL had ended by the time of the backup.
     """
 
     key: bytes
@@ -49,18 +49,18 @@ class Version(Struct, frozen=True):
 
 
 class Versions(Protocol):
-    """The versions that one backup has."""
+    """A source of the key versions in one backup."""
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
-        """Yield those of raw user keys in [start, end), in key order.
+        """Yield the versions of the raw user keys in [start, end), in key order.
 
-        An empty `end` is infinity. `ahead` is for who wants more than one. Raises CorruptionError
-        where a file is damaged, StorageError where it cannot be read.
+        An empty `end` is unbounded. `ahead` enables read-ahead, for scans. Raise CorruptionError if
+        a file is corrupt, and StorageError if it cannot be read.
         """
 
 
 class _Files:
-    """The files of one family, in key order, and how their records are read."""
+    """Reads the files of one column family, which it keeps in key order."""
 
     def __init__(
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None
@@ -69,20 +69,20 @@ class _Files:
         self._files = sorted(files, key=_start_of)
 
     def between(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
-        """Those that reach over keys of [start, end)."""
+        """Yield the files that overlap the key range [start, end)."""
         first = bisect_right(self._files, start, key=_start_of) - 1
         for file in self._files[max(0, first) :]:
             if end and file.start_key >= end:
                 return
-            behind = file.keys.end_key
-            if not behind or start < behind:
+            file_end = file.keys.end_key
+            if not file_end or start < file_end:
                 yield file
 
     def entries(
         self, file: BackupFile, start: bytes, opened: contextlib.ExitStack, *, ahead: bool
     ) -> _Pairs:
-        """(data key, value) from the data key `start` on; the file is open as long as `opened`."""
-        # Its index, which takes about a 400th of a file, and what it says of itself.
+        """Iterate over (data key, value) from `start` on; the file is closed with `opened`."""
+        # Prefetch the index (about 1/400 of the file), the properties and the footer.
         end = min(max(_LEAST_END, file.size // 256), _MOST_END)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
         reader = plain_reader(stored, file, self._cipher)
@@ -90,12 +90,12 @@ class _Files:
 
 
 class BackupSnapshot:
-    """The pairs of a transactional backup, whose description need not be there yet."""
+    """Reads the key-value pairs of a transactional backup, which need not be finalized yet."""
 
     def __init__(
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
     ) -> None:
-        """`files` are all of the backup's; `cipher` is for those that are encrypted."""
+        """Read from `files`, the backup's complete file list; `cipher` decrypts them."""
         files = list(files)
         writes = (file for file in files if file.cf == "write")
         self._writes = _Files(backup_dir, writes, cipher)
@@ -135,13 +135,16 @@ class BackupSnapshot:
                 if long_values is None:
                     default = self._defaults.get(file.start_key)
                     if default is None:
-                        raise CorruptionError(f"{file.name}: has no file of long values beside it")
+                        raise CorruptionError(
+                            f"{file.name}: the backup has no default CF file for the values "
+                            "of this file"
+                        )
                     long_values = self._writes.entries(default, wanted, opened, ahead=ahead)
                 yield Version(raw_key, _find(long_values, wanted, file.name), commit_ts)
 
 
 class RawSnapshot:
-    """The pairs of a raw backup, as of `end_ts` (a TSO): what had expired by then says so."""
+    """Reads the key-value pairs of a RawKV backup, marking those expired by `end_ts` (a TSO)."""
 
     def __init__(
         self,
@@ -151,7 +154,7 @@ class RawSnapshot:
         api_version: int,
         end_ts: int,
     ) -> None:
-        """`files` are all of the backup's, of one column family."""
+        """Read from `files`, all of the backup's files of one column family."""
         self._files = _Files(backup_dir, files, cipher)
         self._api_version = api_version
         self._expired_by = expired_by(end_ts, api_version)
@@ -182,7 +185,7 @@ class RawSnapshot:
 
 
 def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
-    """The pairs at the end of a chain; `layers` as for `versions_of_chain`."""
+    """Yield the key-value pairs at the end of a chain; see `versions_of_chain` for `layers`."""
     for _, version in versions_of_chain(layers, start, end):
         if version.value is not None:
             yield version.key, version.value
@@ -191,10 +194,9 @@ def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end:
 def versions_of_chain(
     layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes
 ) -> Iterator[tuple[int, Version]]:
-    """What counts of each key at the end of a chain, and the number of the backup that says so.
+    """Yield (backup index, version) for the newest version of each key in a backup chain.
 
-    `layers` are the backups, oldest first, the number of which is 0. Of each, only the keys given
-    count.
+    `layers` are the backups, oldest first, each with the set of keys to read from it.
     """
     keys = KeyRange(start, end)
     numbered = [
@@ -211,7 +213,7 @@ def versions_of_chain(
 def _numbered(
     backup: Versions, usable: KeySet, number: int
 ) -> Iterator[tuple[bytes, int, Version]]:
-    """Those of keys that count; files of others are not opened, as nothing needs them."""
+    """Yield (key, number, version) for the `usable` keys, opening only the files needed."""
     for keys in usable.ranges:
         for version in backup.versions(keys.start_key, keys.end_key):
             yield version.key, number, version
@@ -220,7 +222,7 @@ def _numbered(
 def version_in_chain(
     layers: Sequence[tuple[Versions, KeySet]], raw_key: bytes
 ) -> tuple[int, Version] | None:
-    """One key's newest version, for which no more is read than needed; None if none has it."""
+    """Return (backup index, version) for one key's newest version, or None if it has none."""
     keys = KeyRange(raw_key, raw_key + b"\0")
     for number in range(len(layers) - 1, -1, -1):
         each, usable = layers[number]
@@ -240,4 +242,6 @@ def _find(entries: _Pairs, wanted: bytes, name: str) -> bytes:
             if key == wanted:
                 return value
             break
-    raise CorruptionError(f"{name}: the value of {wanted.hex().upper()} is missing beside it")
+    raise CorruptionError(
+        f"{name}: the value of {wanted.hex().upper()} is missing from the default CF file"
+    )

@@ -1,4 +1,4 @@
-"""One backup in full: its figures by column family and region, and how its files are written."""
+"""Collect the details of one backup: totals per column family and Region, and its SST format."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MAX_SCHEMA_BYTES = 64 << 20
 
 
 class TableFormat(Struct, frozen=True):
-    """How one of the SST files is written, as its own footer and properties say."""
+    """The format of one SST file, according to its footer and properties."""
 
     file: str
     codec: str
@@ -37,11 +37,11 @@ class TableFormat(Struct, frozen=True):
 
 
 class BackupDetails(Struct, frozen=True):
-    """A backup; `meta` is None for one that is unfinished or damaged.
+    """The details of one backup; `meta` is None if it is unfinished or corrupt.
 
-    `chain` is what to restore for it, in order; it is empty if something is missing.
-    `tables` are those of TiDB that it tells br of, None where it tells of none.
-    `table_format` is None, and `format_remark` says why, where no file could be looked at.
+    `chain` is its backup chain in restore order, or empty if a base is missing. `tables` are the
+    TiDB tables in its metadata, or None if it lists none. If no file could be inspected,
+    `table_format` is None and `format_remark` says why.
     """
 
     summary: BackupSummary
@@ -58,10 +58,10 @@ class BackupDetails(Struct, frozen=True):
 
 
 def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> BackupDetails:
-    """Look at a backup, or at the newest for `latest`; of its SST files only a tail is read.
+    """Return the details of the backup called `name`, reading only the end of one SST file.
 
-    With `store_id`, at the newest of that store. Raises UsageError where there is no such backup,
-    StorageError where the storage fails.
+    For `latest`, `store_id` limits the choice to one store. Raise UsageError if the backup does not
+    exist, and StorageError if the storage fails.
     """
     catalog = read_catalog(storage)
     summary = catalog.chains.look_up(name, store_id=store_id)
@@ -72,13 +72,13 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
     try:
         report = backup_dir.read_report()
     except CorruptionError:
-        report = None  # told by the summary's remark
+        report = None  # the summary's remark reports this
     meta: BackupMeta | None = None
     if summary.is_complete:
         try:
             meta = backup_dir.read_meta()
         except UsageError as e:
-            raise UsageError(f"{e} (it has changed just now)") from None
+            raise UsageError(f"{e} (the backup changed while it was being read)") from None
     files = meta.files if meta else ()
     table_format, remark = _table_format(backup_dir, files)
     return BackupDetails(
@@ -97,10 +97,10 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
 
 
 def named_tables(backup_dir: BackupDir, meta: BackupMeta | None) -> TableNames | None:
-    """The tables that a backup tells br of; None where it tells of none, or they are damaged."""
+    """Return the table names in a backup's metadata; None if they are absent or corrupt."""
     if meta is None or meta.tables is None:
         return None
-    with contextlib.suppress(CorruptionError, NotFoundError):  # verify tells what is wrong
+    with contextlib.suppress(CorruptionError, NotFoundError):  # verify reports these errors
         return TableNames.of(tables_named_in(backup_dir, _MAX_SCHEMA_BYTES))
     return None
 
@@ -108,7 +108,7 @@ def named_tables(backup_dir: BackupDir, meta: BackupMeta | None) -> TableNames |
 def _table_format(
     backup_dir: BackupDir, files: tuple[BackupFile, ...]
 ) -> tuple[TableFormat | None, str]:
-    """How the first file is written, read from its tail; or why that cannot be told."""
+    """Return the SST format of the first file, or None and the reason why it is unknown."""
     if not files:
         return None, "no files"
     name = files[0].name

@@ -1,4 +1,4 @@
-"""Rows of TiDB's tables among the keys that are read out of a chain, column by column."""
+"""Decode the key-value pairs read from a backup chain into TiDB table rows."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.table_info import Table
 
 Row = Mapping[str, bytes | None]
-"""A row's values by the names of their columns, as the texts that SQL gives; None is NULL."""
+"""A row's values by column name, in SQL text form; None is NULL."""
 
-# Rows of one table are read side by side: so many of them, or about so many bytes.
+# Rows of one table are decoded in batches of up to this many rows, or about this many bytes.
 _MAX_ROWS, _MAX_BYTES = 1000, 4 << 20
 
 
 class Entry(Struct, frozen=True):
-    """What is known of a key, and the row that it is.
+    """The result of a key lookup, with its decoded row.
 
-    `row` is None where it is none, or one that cannot be read; then `why_not` says why. `table` is
-    the name of the row's table, or partition.
+    `row` is None if the key is not a row or cannot be decoded; `why_not` then has the reason.
+    `table` is the name of the row's table or partition.
     """
 
     answer: Answer
@@ -35,18 +35,18 @@ class Entry(Struct, frozen=True):
     why_not: str = ""
 
 
-class _Known(Struct, frozen=True):
-    """What is known of a table; `model` is None where it is not known how its rows are made."""
+class _TableSchema(Struct, frozen=True):
+    """A table's name and schema; if the schema is unavailable, `model` is None."""
 
     name: str | None = None
     model: Table | None = None
     why_not: str = ""
 
 
-class _Of(Struct, frozen=True):
-    """What some answers have in common: the table that their keys are of, and whether it is rows.
+class _GroupKey(Struct, frozen=True):
+    """The key by which lookup results are batched: their table, and whether they are rows.
 
-    `table_id` None is that they are of none.
+    `table_id` is None for keys that belong to no table.
     """
 
     table_id: int | None = None
@@ -54,19 +54,19 @@ class _Of(Struct, frozen=True):
 
 
 class RowReader:
-    """Tells which answers are rows, and reads them.
+    """Decodes the lookup results that are table rows.
 
-    The reader knows the names of all tables that keys are of from then on.
+    As a side effect, the chain reader learns the names of the tables that the keys belong to.
     """
 
     def __init__(self, reader: ChainReader) -> None:
         self._reader = reader
-        self._tables: dict[int, _Known] = {}
+        self._tables: dict[int, _TableSchema] = {}
 
     def read(self, answers: Iterable[Answer]) -> Iterator[Entry]:
-        """The same answers in their order."""
+        """Yield an Entry for each answer, in the same order."""
         for of, group in _groups(answers):
-            table = _Known() if of.table_id is None else self._table(of.table_id)
+            table = _TableSchema() if of.table_id is None else self._table(of.table_id)
             if not of.has_rows:
                 yield from map(Entry, group)
             elif table.model is None:
@@ -74,15 +74,15 @@ class RowReader:
             else:
                 yield from _entries(table.name, table.model, group)
 
-    def _table(self, table_id: int) -> _Known:
+    def _table(self, table_id: int) -> _TableSchema:
         if table_id not in self._tables:
             try:
                 self._tables[table_id] = self._find(table_id)
             except (CorruptionError, StorageError) as e:
-                self._tables[table_id] = _Known(why_not=str(e))
+                self._tables[table_id] = _TableSchema(why_not=str(e))
         return self._tables[table_id]
 
-    def _find(self, table_id: int) -> _Known:
+    def _find(self, table_id: int) -> _TableSchema:
         from bkctl.tidb.values.encode_default import with_read_time
         from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
 
@@ -91,22 +91,29 @@ class RowReader:
             try:
                 model = read_known_model(table.document)
             except UnsupportedTableError as e:
-                return _Known(why_not=f"table {table.full_name}: {e}")
+                return _TableSchema(why_not=f"table {table.full_name}: {e}")
             name = table.physical_names[table_id]
-            return _Known(name, with_read_time(model, self._reader.end_ts))
+            return _TableSchema(name, with_read_time(model, self._reader.end_ts))
         if self._reader.found_tables.is_cut:
-            return _Known(why_not="its table is not found among so many; write the key by its name")
+            return _TableSchema(
+                why_not=(
+                    "the backup has too many tables to find this one by ID; specify the key by "
+                    "table name"
+                )
+            )
         has_tables = bool(self._reader.found_tables.names.tables)
-        return _Known(why_not="the backup has no such table at its end" if has_tables else "")
+        return _TableSchema(
+            why_not="the table does not exist at the backup's end timestamp" if has_tables else ""
+        )
 
 
-def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_Of, list[Answer]]]:
-    """Answers that follow each other and are of one kind."""
+def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_GroupKey, list[Answer]]]:
+    """Yield batches of consecutive answers that have the same group key."""
     group: list[Answer] = []
-    size, of = 0, _Of()
+    size, of = 0, _GroupKey()
     try:
         for each in answers:
-            own = _of(each)
+            own = _group_key(each)
             if group and (own != of or len(group) == _MAX_ROWS or size > _MAX_BYTES):
                 yield of, group
                 group, size = [], 0
@@ -114,20 +121,20 @@ def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_Of, list[Answer]]]:
             group.append(each)
             size += len(each.value or b"")
     except BkctlError:
-        yield of, group  # what comes before damage is there
+        yield of, group  # still deliver the answers read before the error
         raise
     yield of, group
 
 
-def _of(answer: Answer) -> _Of:
+def _group_key(answer: Answer) -> _GroupKey:
     table_id = table_of(answer.key)
     if table_id is None or not 0 < table_id < MAX_TABLE_ID:
-        return _Of()
-    return _Of(table_id, answer.value is not None and row_of(answer.key) is not None)
+        return _GroupKey()
+    return _GroupKey(table_id, answer.value is not None and row_of(answer.key) is not None)
 
 
 def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterator[Entry]:
-    """Rows of one table, which are read side by side; if that fails, each by itself."""
+    """Decode rows of one table as a batch; if one is corrupt, decode them individually."""
     from bkctl.tidb.row.decode import DamagedRowError
     from bkctl.tidb.values.table_decoder import shown_rows
 
@@ -137,7 +144,7 @@ def _entries(name: str | None, model: Table, group: Sequence[Answer]) -> Iterato
         rows = list(shown_rows(model, handles, values))
     except DamagedRowError as e:
         if len(group) == 1:
-            yield Entry(group[0], name, why_not=f"it is damaged: {e}")
+            yield Entry(group[0], name, why_not=f"the row is corrupt: {e}")
         else:
             for answer in group:
                 yield from _entries(name, model, [answer])

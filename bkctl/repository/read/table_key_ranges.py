@@ -1,4 +1,4 @@
-"""Tables as sets of keys, which is what a filter comes to; and the tables that a backup names."""
+"""List the tables of a backup, and convert table filters to sets of keys."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 def tables_named_in(backup_dir: BackupDir, limit: int | None = None) -> Iterator[TableInfo]:
-    """The tables that a backup tells br of, as far as they are told in `limit` bytes.
+    """Iterate over the tables in a backup's metadata, reading at most `limit` bytes of schemas.
 
-    Raises CorruptionError for schemas that are none, StorageError.
+    Raise CorruptionError for invalid schemas, or StorageError.
     """
 
     def within_limit() -> Iterator[bytes]:
@@ -45,7 +45,7 @@ def tables_named_in(backup_dir: BackupDir, limit: int | None = None) -> Iterator
 
 
 def tables_in(schemas: Iterable[bytes], where: str) -> Iterator[TableInfo]:
-    """The tables that Schema messages tell of; a database without any has one, too."""
+    """Yield the tables of encoded Schema messages, skipping those of empty databases."""
     for encoded in schemas:
         schema = parsed(backup_pb2.Schema, encoded, where)
         if schema.table:
@@ -53,7 +53,10 @@ def tables_in(schemas: Iterable[bytes], where: str) -> Iterator[TableInfo]:
 
 
 def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
-    """The databases that a backup tells br of, those without tables among them; raises the same."""
+    """Return the databases in a backup's metadata, including those without tables.
+
+    Raise CorruptionError for invalid schemas, or StorageError.
+    """
     found: dict[int, DatabaseInfo] = {}
     for entry in schema_entries(backup_dir):
         schema = parsed(backup_pb2.Schema, entry.encoded, backup_dir.where)
@@ -64,15 +67,15 @@ def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
 
 
 def tables_at_end(schemas: SchemaReader, newest: BackupDir) -> Iterator[TableInfo]:
-    """The tables at a chain's end, by the schemas among its keys.
+    """Iterate over the tables at the end of a backup chain, using its TiDB meta keys.
 
-    Archives of br have no such keys, and tell of their tables beside the files.
+    Backups taken by br have no meta keys, so their tables are read from the backup metadata.
     """
     return schemas.all_tables() if schemas.databases else tables_named_in(newest)
 
 
 def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
-    """The keys of the tables that are wanted, of all schemas, and of the table mysql.tidb."""
+    """Return the keys of the selected tables, of mysql.tidb, and all TiDB meta keys."""
     keys = keys_of_tables(schemas.all_tables(), wanted)
     with_settings = TableFilter.parse([*wanted.texts, "mysql.tidb"])
     return (
@@ -85,12 +88,12 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
 def tables_of_files(
     backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
 ) -> Iterator[TableInfo]:
-    """The tables whose schemas are in files of a full backup, published or not."""
+    """Yield the tables defined by the meta keys in a full backup's files, finalized or not."""
     yield from SchemaReader(BackupSnapshot(backup_dir, files, cipher).pairs).all_tables()
 
 
 def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
-    """All keys of the tables that are wanted, and of their partitions; UsageError without any."""
+    """Return the keys of the selected tables and partitions; raise UsageError if none match."""
     found = [
         KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
         for table in tables
@@ -98,5 +101,7 @@ def keys_of_tables(tables: Iterable[TableInfo], wanted: TableFilter) -> KeySet:
         for table_id in table.physical_ids
     ]
     if not found:
-        raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
+        raise UsageError(
+            f"--filter {' '.join(wanted.texts)}: no table fits this filter; use the form db.table"
+        )
     return KeySet.of(found)

@@ -1,10 +1,10 @@
-"""TiDB's tables at the end of a chain, found by the ids in their keys, or by their names.
+"""Find TiDB tables at the end of a backup chain by table ID or by name.
 
-    described    what the newest backup tells br of: it is in memory, or beside backupmeta
-    keys         the schemas among the keys of the chain; archives of br have none
+    backup metadata   the schemas in the newest backup's backupmeta or its index files
+    TiDB meta keys    the schemas stored in the chain's data; br's backups have none
 
-They are read one after the other, as far as it takes to find a table. Of very many schemas not all
-are looked through for an id; a name tells the database, and so where to look.
+The sources are read in this order until the table is found. A search by ID stops at a size limit; a
+search by name does not need one, because the name identifies the database.
 """
 
 from __future__ import annotations
@@ -23,17 +23,20 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 
 _MAX_BYTES = 32 << 20
-# To look into one takes milliseconds on a disk, and some requests to a cloud.
+# Searching one database takes milliseconds on a local disk, and several requests in the cloud.
 _MAX_DATABASES = 16
 
 
 class ChainTables:
-    """Finds tables; `names` are those of all that were found. Raises as reading the chain does."""
+    """Finds the tables of a backup chain; `names` collects the names of those found so far.
+
+    Errors from reading the chain propagate.
+    """
 
     def __init__(
         self, newest: BackupDir, notes: TableNotes | None, open_schemas: Callable[[], SchemaReader]
     ) -> None:
-        """`notes` are what the newest backup says of tables."""
+        """Search the `newest` backup, whose table metadata is `notes`, and then the meta keys."""
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
         self._unread = self._read()
@@ -41,9 +44,9 @@ class ChainTables:
         self.names = TableNames()
 
     def of(self, table_id: int) -> TableInfo | None:
-        """The table that has keys with this id, or a partition with such; None without one.
+        """Return the table with this table ID or partition ID, or None if it is not found.
 
-        If it is not found in time, `is_cut` is set.
+        `is_cut` is set if the search stopped at its size limit.
         """
         while table_id not in self._by_id:
             table = next(self._unread, None)
@@ -55,7 +58,9 @@ class ChainTables:
         return self._by_id[table_id]
 
     def named(self, texts: Sequence[str]) -> NamedKeys:
-        """Reads these keys, which begin with names of tables; UsageError if none has any."""
+        """Look up the tables named in the key expressions `texts`; raise
+        UsageError if none exist.
+        """
         if self._notes is None or self._schemas.databases:
             names = NamedKeys.read(self._schemas, texts)
         else:

@@ -1,9 +1,9 @@
-"""Deletion: removes backups by their names, but none that another one needs.
+"""Plan the deletion of named backups, without breaking the chains of other backups.
 
-What needs a backup is found by looking at the repository without it: whoever would lose its base
-then, or has only a damaged one left, depends on it. So of two backups with one end (a chain's and
-the one that it was merged into) either may go. What a run left unfinished counts like the backup
-that it may still become.
+Dependents are found by evaluating the repository without the named backups: a backup depends on
+them if it would then have no base, or only a corrupt one. Therefore either of two backups with the
+same end timestamp (the last of a chain and its merged equivalent) can be deleted. An unfinished
+backup is treated like the backup that it may still become.
 """
 
 from __future__ import annotations
@@ -35,12 +35,11 @@ _MAX_SHOWN = 4
 def plan_deletion(
     storage: Storage, names: Sequence[str], now: float, *, with_dependents: bool = False
 ) -> PrunePlan:
-    """Decide what goes with the backups and leftovers of these names; changes nothing.
+    """Return a plan for deleting the named backups, to be executed like a prune plan.
 
-    To be carried out as a prune's plan is. Raises UsageError for a name that is none or is not
-    ours or of a backup that is pinned or kept by the storage, and, unless `with_dependents`, where
-    another one needs it; and RepositoryLockedError where a part is being taken (`now` is in unix
-    seconds).
+    Raise UsageError if a name is unknown, is not a bkctl or br backup, is pinned, is protected by
+    the storage, or has dependents (unless `with_dependents`). Raise RepositoryLockedError if a
+    per-store backup is running. `now` is in Unix seconds.
     """
     check_is_repository(storage)
     catalog = read_catalog(storage)
@@ -52,29 +51,32 @@ def plan_deletion(
         raise UsageError(f"{catalog.url}: {_refusal(catalog.chains, dependents, chosen.keys())}")
     _check_pins(catalog, [*chosen, *(backup.name for backup in dependents)])
     chosen |= {
-        backup.name: f"builds on {_needed(catalog.chains, backup, chosen.keys())}"
+        backup.name: f"depends on {_needed(catalog.chains, backup, chosen.keys())}"
         for backup in dependents
     }
-    going = [backup for backup in catalog.chains.oldest_first if backup.name in chosen]
-    # As for a prune: what is unfinished goes first, and that is last here.
-    going.sort(key=lambda backup: backup.state is BackupState.UNFINISHED)
+    to_delete = [backup for backup in catalog.chains.oldest_first if backup.name in chosen]
+    # The plan is executed in reverse, so unfinished backups are deleted first, as in a prune.
+    to_delete.sort(key=lambda backup: backup.state is BackupState.UNFINISHED)
     return PrunePlan(
         catalog.url,
-        tuple(_decide(storage, backup, chosen[backup.name], now) for backup in going),
+        tuple(_decide(storage, backup, chosen[backup.name], now) for backup in to_delete),
     )
 
 
 def _check_name(catalog: Catalog, name: str) -> None:
     if name == LATEST:
-        raise UsageError("latest may be another one tomorrow; name the backup that is to go")
+        raise UsageError(
+            "cannot delete 'latest', because the backup it refers to changes over time. "
+            "Specify the backup by name"
+        )
     backup = catalog.chains.look_up(name)
     if (
         backup.state is BackupState.UNFINISHED
         and what_is_unfinished(backup)[0] is DirectoryKind.OTHER
     ):
         raise UsageError(
-            f"{catalog.url}: {name} is no backup of bkctl's or br's, and never touched; "
-            "remove it by other means"
+            f"{catalog.url}: cannot delete {name}: it is not a backup written by bkctl or br. "
+            "Remove the directory manually"
         )
 
 
@@ -82,36 +84,36 @@ def _check_pins(catalog: Catalog, names: Sequence[str]) -> None:
     pinned = [name for name in names if catalog.chains.look_up(name).marks.is_pinned]
     if pinned:
         raise UsageError(
-            f"{catalog.url}: {pinned[0]} is pinned; first take that back with "
-            f"bkctl unpin {' '.join(pinned[:_MAX_SHOWN])}"
+            f"{catalog.url}: cannot delete the backup: {pinned[0]} is pinned. First run bkctl "
+            f"unpin {' '.join(pinned[:_MAX_SHOWN])}"
         )
 
 
 def _dependents(catalog: Catalog, names: Iterable[str]) -> list[BackupSummary]:
-    """What would be worse off without these backups."""
+    """Return the backups whose chains would be broken by deleting the backups in `names`."""
     gone = set(names)
     left = Catalog.of(catalog.url, (each for each in catalog.backups if each.name not in gone))
     return [
         backup
         for backup in left.chains.oldest_first
-        if _support(left.chains, backup) < _support(catalog.chains, backup)
+        if _chain_health(left.chains, backup) < _chain_health(catalog.chains, backup)
     ]
 
 
-def _support(chains: Chains, backup: BackupSummary) -> int:
-    """How well a backup stands: 0 without what it builds on, 1 if that is damaged, else 2."""
+def _chain_health(chains: Chains, backup: BackupSummary) -> int:
+    """Rate a backup's chain: 0 if a base is missing, 1 if it is corrupt, otherwise 2."""
     if backup.state is BackupState.UNFINISHED:
         if backup.facts.kind != "incr":
             return 2
         base = chains.find_base(backup)
-        return 0 if base is None else _support(chains, base)
+        return 0 if base is None else _chain_health(chains, base)
     if chains.is_orphan(backup):
         return 0
     return 1 if why_not_restorable(chains, backup) else 2
 
 
 def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:
-    """Which of the names a dependent builds on."""
+    """Return the nearest backup in `names` that `backup` depends on."""
     first = chains.find_base(backup) if backup.state is BackupState.UNFINISHED else backup
     going = set(names)
     return next(each.name for each in chains.line_of(first) if each.name in going)
@@ -121,9 +123,12 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
     shown = ", ".join(backup.name for backup in dependents[:_MAX_SHOWN])
     if len(dependents) > _MAX_SHOWN:
         shown += f" and {len(dependents) - _MAX_SHOWN} more"
-    verb = "build" if len(dependents) > 1 else "builds"
+    verb = "depend" if len(dependents) > 1 else "depends"
     needed = _needed(chains, dependents[0], names)
-    return f"{shown} {verb} on {needed}; to delete that too, add --with-dependents"
+    return (
+        f"cannot delete the backup: {shown} {verb} on {needed}. To delete dependent backups too, "
+        "add --with-dependents"
+    )
 
 
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
@@ -135,8 +140,8 @@ def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> De
         kind = what_is_unfinished(backup)[0]
         if is_part_at_work(objects, now):
             raise RepositoryLockedError(
-                f"{storage.url}: a part of backup {backup.name} is being taken, or was a few "
-                "minutes ago; try again when that run has ended"
+                f"{storage.url}: cannot delete backup {backup.name}: one of its per-store backups "
+                "is running, or was a few minutes ago. Try again when that run has ended"
             )
     else:
         kind = kind_of(backup)

@@ -1,4 +1,4 @@
-"""What cannot be deleted yet: for object lock, retention, legal holds, or backups inside of it."""
+"""Detect backups that cannot be deleted yet: object lock, legal holds or nested backups."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from bkctl.storage.base import ObjectInfo, Storage
 
 
 def why_held(storage: Storage, objects: Collection[ObjectInfo], now: float) -> str:
-    """Why a folder with these objects cannot be removed `now` (unix seconds); empty if it can.
+    """Return why a directory with these objects cannot be deleted at `now` (Unix seconds), or "".
 
-    Of a whole backup backupmeta is asked for, as listings of some services tell nothing. It was
-    written last, so nothing is kept for longer.
+    backupmeta is queried separately, because some services omit retention from listings. It was
+    written last, so no other object is retained for longer.
     """
     known = list(objects)
     for info in objects:
         folder, _, name = info.name.rpartition("/")
         if name == META_NAME and "/" in folder:
-            # Its own folder was once given as --storage.
-            return f"the folder of another backup, {folder}: move that out of it first"
+            # This backup's directory was once passed as --storage.
+            return (
+                f"the parent directory of another backup, {folder}; move that backup out of "
+                "it first"
+            )
         if name == META_NAME and info.kept_until <= now:
             known.append(storage.stat(info.name) or info)
     until = max((info.kept_until for info in known), default=0.0)
     if until <= now:
         return ""
     end = "its legal hold ends" if math.isinf(until) else format_time(until)
-    return f"kept from deletion by the storage until {end}"
+    return f"protected from deletion by the storage until {end}"

@@ -1,9 +1,9 @@
-"""Retention: which backups to keep. Decides, and touches nothing.
+"""Apply a retention policy to decide which backups to keep. This module deletes nothing.
 
-Backups of the same data (store, mode, keys, tables) make a group, and each group is judged by
-itself, from its newest backup back in time; one that is not known to be complete through its end
-counts as of the time that it is, and takes no other one's place on the day of its end. Those that
-lack some of what they were asked for are a group of their own, as they take no other one's place:
+Backups of the same data (store, mode, keys, tables) form a group, and the rules are applied to each
+group separately, from its newest backup backwards. A backup whose recovery point is before its end
+timestamp is dated by the recovery point, and displaces no other backup on the day of its end.
+Backups with missing data form their own group, so that they displace no complete backup.
 
     last N                     the N newest
     daily, weekly, monthly N   the newest of each of the N latest days (ISO weeks, months; UTC) that
@@ -15,11 +15,10 @@ br's backups of tables do not record their filter. The rules are therefore appli
 each set of tables, among the backups that have all of these tables, or prove that they were
 dropped.
 
-A backup that one rule keeps is kept, and all that it builds on with it, so no chain is broken and
-the newest of a group always stays. So is one that is pinned. What cannot be restored uses up no
-rule's count, and stays; so does what is partial, as its store was damaged, and what ends in the
-future: a clock was wrong, and all that is taken since would count as older. What the storage does
-not let go of yet stays with all that it builds on, too.
+A backup is kept, with its entire chain, if any rule selects it, if it is pinned, or if the storage
+still protects it from deletion. The newest backup of a group is always kept. These backups are kept
+without counting towards any rule: those that cannot be restored, partial backups of corrupt stores,
+and those that end in the future (a clock was wrong, and all later backups would appear older).
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 
 _MAX_SECONDS = 1 << 36  # fits a TSO
-_AHEAD = 3600  # what clocks may differ by
+_MAX_CLOCK_SKEW = 3600  # tolerated clock skew, in seconds
 
 
 class RetentionPolicy(Struct, frozen=True):
-    """What to keep; 0 and None are no rule. `within` is in seconds."""
+    """The retention rules; 0 or None disables a rule. `within` is in seconds."""
 
     last: int = 0
     daily: int = 0
@@ -53,7 +52,7 @@ class RetentionPolicy(Struct, frozen=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no rule at all."""
+        """Whether no rule is set."""
         return self == RetentionPolicy()
 
 
@@ -62,9 +61,10 @@ WasDropped = Callable[[ScopedTable, BackupSummary], bool]
 
 
 class Verdict(Struct, frozen=True):
-    """Whether a backup is to be kept, and why; one that is to go has no reasons.
+    """The retention decision for one backup: the reasons to keep it, or none to delete it.
 
-    `warning` is set if it stays only for tables that are missing in newer backups of its databases.
+    `warning` is set if it is kept only for tables that are missing in newer backups of its
+    databases.
     """
 
     backup: BackupSummary
@@ -73,12 +73,12 @@ class Verdict(Struct, frozen=True):
 
     @property
     def is_kept(self) -> bool:
-        """Whether it stays."""
+        """Whether the backup is kept."""
         return bool(self.reasons)
 
 
 class RetentionGroup(Struct, frozen=True):
-    """What backups have in common that are judged together; ids are None where unknown."""
+    """The properties shared by backups to which the rules apply together; unknown IDs are None."""
 
     mode: str
     cf: str
@@ -92,7 +92,7 @@ class RetentionGroup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> RetentionGroup:
-        """A backup's group."""
+        """Return the retention group that `backup` belongs to."""
         facts = backup.facts
         return cls(
             facts.mode,
@@ -111,7 +111,7 @@ class RetentionGroup(Struct, frozen=True):
 
 
 def time_of(backup: BackupSummary) -> datetime:
-    """When the data was as the backup has it: its end, or if that is unknown when it was made."""
+    """Return the time of a backup's data: its end timestamp, or else its creation time."""
     return to_datetime(_end_ts(backup))
 
 
@@ -121,8 +121,8 @@ def _end_ts(backup: BackupSummary) -> int:
     return compose(int(backup.created * 1000)) if 0 < backup.created < _MAX_SECONDS else 0
 
 
-def _reach(backup: BackupSummary) -> int:
-    """Up to when it takes the place of others: what came later, they may have and it has not."""
+def _effective_ts(backup: BackupSummary) -> int:
+    """Return the timestamp by which retention dates a backup: its recovery point or its end."""
     return backup.facts.reach or _end_ts(backup)
 
 
@@ -136,11 +136,11 @@ def judge(
     now: float = math.inf,
     was_dropped: WasDropped = lambda table, backup: False,
 ) -> list[Verdict]:
-    """Judge the finished backups, oldest first, no backup before what it builds on.
+    """Apply `policy` and return a verdict for each finished backup, oldest first.
 
-    `unfinished` are runs that may be resumed: what those build on stays too. With `store_id`, all
-    that is not of that store stays. `held` tells by name why a backup cannot go now, which is in
-    unix seconds.
+    The base backups of the resumable `unfinished` runs are kept. With `store_id`, backups of other
+    stores are kept. `held` maps backup names to the reason why they cannot be deleted yet. `now` is
+    in Unix seconds.
     """
     finished = [
         backup for backup in chains.oldest_first if backup.state is not BackupState.UNFINISHED
@@ -165,14 +165,16 @@ def judge(
     for backup in unfinished:
         base = chains.find_base(backup)
         if base is not None:
-            reasons.setdefault(base.name, []).append(f"unfinished {backup.name} builds on it")
+            reasons.setdefault(base.name, []).append(
+                f"unfinished backup {backup.name} depends on it"
+            )
     for name, why in (held or {}).items():
         reasons.setdefault(name, []).append(why)
-    # Youngest first, as a base never stands behind what builds on it.
+    # Go newest first, so that keeping a backup propagates to all of its base backups.
     for backup in reversed(finished):
         base = chains.base_of(backup)
         if backup.name in reasons and base is not None:
-            reasons.setdefault(base.name, []).append(f"{backup.name} builds on it")
+            reasons.setdefault(base.name, []).append(f"{backup.name} depends on it")
             warnings.pop(base.name, None)
     return [
         Verdict(backup, tuple(reasons.get(backup.name, ())), warnings.get(backup.name, ""))
@@ -209,37 +211,37 @@ def _kept_for_tables(
 
 
 def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None, now: float) -> str:
-    """Why a backup stays whatever the rules say, and counts for none; empty if they decide."""
+    """Return why a backup is kept without counting towards any rule; "" if the rules apply."""
     if why := why_not_restorable(chains, backup):
         return why
     if backup.facts.is_partial:
-        return "partial, perhaps all there is; bkctl delete removes it"
+        return "partial backup, possibly the only copy of its data; use bkctl delete to remove it"
     if store_id is not None and not backup.is_of(store_id):
-        return "of another store"
-    if time_of(backup).timestamp() > now + _AHEAD:
-        return "ends in the future, by the clock here; bkctl delete removes it"
+        return "backup of another store"
+    if time_of(backup).timestamp() > now + _MAX_CLOCK_SKEW:
+        return "ends in the future according to this machine's clock; use bkctl delete to remove it"
     return ""
 
 
 def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
-    """Why nothing can be restored from a finished backup; empty if something can."""
+    """Return why a finished backup cannot be restored, or "" if it can."""
     if backup.state is BackupState.LOG:
         return "a br log backup, never pruned; br log truncate shortens it"
     if backup.state is BackupState.ENCRYPTED:
         return backup.remark
     if not backup.is_complete:
-        return f"damaged, never removed: {backup.remark or 'it cannot be read'}"
+        return f"corrupt, never pruned: {backup.remark or 'it cannot be read'}"
     if chains.is_orphan(backup):
-        return "what it builds on is missing, it cannot be restored; never removed"
+        return "cannot be restored because its base backup is missing; never pruned"
     for base in chains.chain_of(backup):
         if not base.is_complete:
-            return f"builds on {base.name}, which is damaged; never removed"
+            return f"depends on {base.name}, which is corrupt; never pruned"
     return ""
 
 
 def _newness(chains: Chains, backup: BackupSummary) -> tuple[object, ...]:
-    """Of backups that end together a full one counts as the newest: it needs no other."""
-    recency = _reach(backup), chains.store_state(backup), backup.as_of, _end_ts(backup)
+    """Return a sort key by recency; on a tie a full backup wins, because it needs no base."""
+    recency = _effective_ts(backup), chains.store_state(backup), backup.as_of, _end_ts(backup)
     return *recency, backup.facts.kind != "incr", backup.created, backup.name
 
 
@@ -260,26 +262,30 @@ def _kept_by_rules(
     if policy == RetentionPolicy(tags=policy.tags):
         yield newest_first[0], "the newest"
     for name, count, period_of in periods:
-        kept = _newest_of_periods(newest_first, count, period_of, _reach)
+        kept = _newest_of_periods(newest_first, count, period_of, _effective_ts)
         for number, (period, backup) in enumerate(kept.items(), 1):
             yield backup, f"{name} {number} of {count} ({period})"
         names = {backup.name for backup in kept.values()}
         if keeps_oldest and len(kept) < count and newest_first[-1].name not in names:
-            yield newest_first[-1], f"oldest, while {name} is below {count}"
-        # Deletes leave nothing that would prove a later time: each night may have another state.
+            yield (
+                newest_first[-1],
+                f"oldest backup, kept while there are fewer than {count} {name} backups",
+            )
+        # Deletes leave no record that would advance the recovery point, so backups with the same
+        # recovery point may still differ. Keep them by their end timestamps too.
         unproven = [
             backup
             for backup in sorted(newest_first, key=_end_ts, reverse=True)
-            if period_of(to_datetime(_reach(backup))) != period_of(time_of(backup))
+            if period_of(to_datetime(_effective_ts(backup))) != period_of(time_of(backup))
         ]
         for period, backup in _newest_of_periods(unproven, count, period_of, _end_ts).items():
             if backup.name not in names:
-                yield backup, f"{name}, by its end ({period})"
+                yield backup, f"{name}, by its end timestamp ({period})"
     if policy.within is not None:
-        newest = to_datetime(_reach(newest_first[0]))
+        newest = to_datetime(_effective_ts(newest_first[0]))
         for backup in newest_first:
-            if (newest - to_datetime(_reach(backup))).total_seconds() <= policy.within:
-                yield backup, "within the span of the newest"
+            if (newest - to_datetime(_effective_ts(backup))).total_seconds() <= policy.within:
+                yield backup, "within --keep-within of the newest backup"
 
 
 def _newest_of_periods(
@@ -288,7 +294,7 @@ def _newest_of_periods(
     period_of: Callable[[datetime], str],
     ts_of: Callable[[BackupSummary], int],
 ) -> dict[str, BackupSummary]:
-    """The newest backup of each of the latest periods that have any, `count` at most."""
+    """Return the newest backup of each of the last `count` periods that have a backup."""
     found: dict[str, BackupSummary] = {}
     for backup in newest_first:
         period = period_of(to_datetime(ts_of(backup)))

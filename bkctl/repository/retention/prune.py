@@ -1,16 +1,16 @@
-"""Prune: removes backups that retention does not keep, and what dead runs left.
+"""Prune a repository: delete expired backups and abandoned unfinished backups.
 
-A folder of the repository is one of these:
+Each directory of the repository is one of these:
 
-    a backup             `retention` decides; what the storage keeps from deletion stays meanwhile
-    a damaged one        stays, and is told of: its backupmeta cannot be read, or files are missing
-    a leftover           claimed by a run that did not finish; goes when it is old enough, as until
-                         then the run may be taken up again
-    half deleted         by a prune that was cut off; goes
-    anything else        is not ours and stays
+    backup         the retention policy decides; it stays while the storage protects it
+    corrupt        kept and reported: its backupmeta cannot be read, or files are missing
+    leftover       an unfinished backup; deleted once it is old enough, and resumable until then
+    half deleted   left by an interrupted prune; deleted
+    other          not written by bkctl or br; kept
 
-What goes is removed youngest first, and of each backup its backupmeta first: wherever a prune is
-cut off, all that looks like a backup is one, with all that it builds on. The next prune ends it.
+Backups are deleted newest first, each starting with its backupmeta. If a prune is interrupted,
+every directory that still has a backupmeta is therefore a valid backup with an intact chain. The
+next prune finishes the deletion.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from bkctl.repository.retention.policy import RetentionPolicy, Verdict, judge
 from bkctl.storage.base import ObjectInfo, Storage
 
 _PART_LOCK = re.compile(rf"/{PARTS_FOLDER}/store-[0-9]+\.lock$")
-_AT_WORK = 600
+_ACTIVE_PART_SECONDS = 600
 
 
 class DirectoryKind(str, Enum):
-    """What a folder is, to prune."""
+    """The classification of a repository directory for pruning."""
 
     BACKUP = "backup"
     DAMAGED = "damaged"
@@ -50,10 +50,11 @@ class DirectoryKind(str, Enum):
 
 
 class Decision(Struct, frozen=True):
-    """What becomes of one folder, and why.
+    """The decision to keep or delete one directory, with the reasons.
 
-    `objects` and `size` (bytes) are what its removal frees; of what stays, the files of a backup.
-    `other_files` are in the directory of a backup that is removed, but are not its own, and stay.
+    `objects` and `size` (bytes) are the amounts that deletion frees or, for a kept backup, its
+    files. `other_files` counts files in a deleted backup's directory that are not part of it and
+    are kept.
     """
 
     backup: BackupSummary
@@ -67,12 +68,15 @@ class Decision(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The folder's name."""
+        """The name of the backup directory."""
         return self.backup.name
 
 
 class PrunePlan(Struct, frozen=True):
-    """What is to become of all folders, backups first, oldest first; `url` may be shown."""
+    """The decisions for all directories, finished backups first and oldest first.
+
+    `url` is safe to display.
+    """
 
     url: str
     decisions: tuple[Decision, ...]
@@ -80,11 +84,11 @@ class PrunePlan(Struct, frozen=True):
 
     @property
     def removals(self) -> tuple[Decision, ...]:
-        """What is to go, in the order of removal."""
+        """The decisions to delete, in the order in which they are executed."""
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
     def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
-        """The decisions over these kinds."""
+        """Return the decisions for directories of these kinds."""
         return tuple(decision for decision in self.decisions if decision.kind in kinds)
 
 
@@ -97,15 +101,17 @@ def plan_prune(
     store_id: int | None = None,
     assume_dropped: bool = False,
 ) -> PrunePlan:
-    """Decide what is to go; changes nothing.
+    """Return a plan of the backups to keep and to delete, without changing anything.
 
-    Unfinished runs go when nothing was written there for `leftovers_after` seconds before `now`
-    (unix seconds). With `store_id`, only what is of that store. With `assume_dropped`, a table
-    counts as dropped if a newer backup of br has its database without it. Raises UsageError for an
-    empty policy, and where the URL is a single backup.
+    An unfinished backup is deleted if it was not written to for `leftovers_after` seconds before
+    `now` (Unix seconds). `store_id` limits deletion to the backups of one store. With
+    `assume_dropped`, a table counts as dropped if a newer br backup has its database without it.
+    Raise UsageError if the policy is empty or the URL is that of a single backup.
     """
     if policy.is_empty:
-        raise UsageError("nothing says what to keep; give --keep-last or another --keep option")
+        raise UsageError(
+            "cannot prune without a retention rule; specify --keep-last or another --keep option"
+        )
     check_is_repository(storage)
     catalog = read_catalog(storage)
     others = [
@@ -129,18 +135,20 @@ def plan_prune(
     def judged(chains: Chains, held: Mapping[str, str] | None = None) -> list[Verdict]:
         return judge(chains, policy, staying, store_id, held, now=now, was_dropped=was_dropped)
 
-    catalog, verdicts = _judge_sound(storage, catalog, judged)
-    going = {
+    catalog, verdicts = _judge_with_file_check(storage, catalog, judged)
+    removals = {
         verdict.backup.name: list_removal(storage, verdict.backup.name)
         for verdict in verdicts
         if not verdict.is_kept
     }
     held = {
-        name: why for name, each in going.items() if (why := why_held(storage, each.present, now))
+        name: why
+        for name, each in removals.items()
+        if (why := why_held(storage, each.present, now))
     }
     if held:
         verdicts = judged(catalog.chains, held)
-    backups = [_decide(verdict, going.get(verdict.backup.name)) for verdict in verdicts]
+    backups = [_decide(verdict, removals.get(verdict.backup.name)) for verdict in verdicts]
     unreadable = (
         f"cannot read the DDL history of {n}: {why}" for n, why in history.unreadable.items()
     )
@@ -171,10 +179,13 @@ def kind_of(backup: BackupSummary) -> DirectoryKind:
     return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
 
-def _judge_sound(
+def _judge_with_file_check(
     storage: Storage, catalog: Catalog, judged: Callable[[Chains], list[Verdict]]
 ) -> tuple[Catalog, list[Verdict]]:
-    """What becomes of the backups, where none goes for the sake of one that lacks files."""
+    """Apply retention so that no backup is deleted in favor of one with missing files.
+
+    Return the catalog, with such backups marked as corrupt, and the verdicts.
+    """
     backups = {backup.name: backup for backup in catalog.backups}
     counted: set[str] = set()
     while True:
@@ -190,9 +201,12 @@ def _judge_sound(
 
 
 def check_is_repository(storage: Storage) -> None:
-    """Raise UsageError where the URL is that of a single backup: there is nothing to remove."""
+    """Raise UsageError if the storage URL is that of a single backup instead of a repository."""
     if storage.stat(META_NAME) is not None:
-        raise UsageError(f"{storage.url}: is a single backup and no repository; nothing to prune")
+        raise UsageError(
+            f"{storage.url}: cannot remove backups here: the URL is a single backup, not a "
+            "repository. Specify the parent directory with --storage"
+        )
 
 
 def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
@@ -220,15 +234,17 @@ def _judge_unfinished(
     objects = BackupDir(storage, backup.name).list_files()
     kind, is_kept, why = what_is_unfinished(backup)
     if kind is not DirectoryKind.OTHER and store_id is not None and not backup.is_of(store_id):
-        is_kept, why = True, "of another store"
+        is_kept, why = True, "backup of another store"
     elif kind is DirectoryKind.LEFTOVER:
         age = now - max((info.modified for info in objects), default=0.0)
-        # Runs that take parts do not hold the repository's lock, but give heartbeats in theirs.
+        # Per-store backups do not hold the repository lock, but send heartbeats to their own locks.
         has_parts = any(_PART_LOCK.search(info.name) for info in objects)
-        is_kept = age < (max(leftovers_after, _AT_WORK) if has_parts else leftovers_after)
-        why = "can be resumed, goes when it is older" if is_kept else "nobody resumed it"
+        is_kept = age < (
+            max(leftovers_after, _ACTIVE_PART_SECONDS) if has_parts else leftovers_after
+        )
+        why = "can be resumed; will be pruned when it is older" if is_kept else "was not resumed"
         if backup.claimed_by:
-            why = f"begun by {backup.claimed_by}; {why}"
+            why = f"started by {backup.claimed_by}; {why}"
     if not is_kept and (held := why_held(storage, objects, now)):
         is_kept, why = True, held
     if not is_kept:
@@ -237,34 +253,35 @@ def _judge_unfinished(
 
 
 def is_part_at_work(objects: Iterable[ObjectInfo], now: float) -> bool:
-    """Whether a run that takes a part of this backup gave a sign of life lately."""
+    """Return whether a per-store backup recently renewed one of the locks in `objects`."""
     return any(
-        _PART_LOCK.search(info.name) and abs(now - info.modified) < _AT_WORK for info in objects
+        _PART_LOCK.search(info.name) and abs(now - info.modified) < _ACTIVE_PART_SECONDS
+        for info in objects
     )
 
 
 def what_is_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:
-    """What a folder without a backupmeta is; whether it stays whatever its age, and why."""
+    """Classify a directory without backupmeta: return its kind, whether to keep it, and why."""
     if backup.claim is None:
-        return DirectoryKind.OTHER, True, "no backup of bkctl's or br's; never touched"
+        return DirectoryKind.OTHER, True, "not a backup written by bkctl or br; never pruned"
     if backup.claim.is_deleted:
-        return DirectoryKind.HALF_DELETED, False, "its deletion was cut off"
+        return DirectoryKind.HALF_DELETED, False, "its deletion was interrupted"
     return DirectoryKind.LEFTOVER, True, ""
 
 
 def carry_out(storage: Storage, plan: PrunePlan, check: Callable[[], None]) -> Iterator[Decision]:
-    """Remove what is to go, giving each when it is gone.
+    """Execute a prune plan, yielding each decision after its directory has been deleted.
 
-    `check` is called before each, to raise if this run may not go on. What runs left that is no
-    object, such as temporary files and unfinished uploads, goes too, but not from folders that are
-    not ours. Once there is nothing else to remove, signals change nothing. Raises StorageError
-    where the storage fails; the rest can be removed later.
+    `check` is called before each deletion and raises if the run must stop. Temporary files and
+    unfinished uploads are removed too, except from directories that are not backups. Signals are
+    ignored after the last deletion. Raise StorageError if the storage fails; a later run can delete
+    the rest.
     """
     for decision in plan.removals:
         check()
         BackupDir(storage, decision.name).delete()
         yield decision
-    # All that was to go is gone, and the rest is tidying up.
+    # All planned deletions are done; only cleanup remains.
     interrupts.settle()
     check()
     storage.discard_staging("")
