@@ -145,8 +145,8 @@ def _check_ranges(meta: BackupMeta) -> Iterator[Finding]:
                 file.name,
                 None,
                 (
-                    f"the file's time range ({file.start_version}, {file.end_version}] is not within "
-                    f"the backup's time range ({meta.start_version}, {meta.end_version}]"
+                    f"the file's time range ({file.start_version}, {file.end_version}] is not "
+                    f"within the backup's time range ({meta.start_version}, {meta.end_version}]"
                 ),
             )
     for files in by_family.values():

@@ -165,8 +165,11 @@ def test_keys_outside_the_files_range_are_found(
 @pytest.mark.parametrize(
     ("claims", "what"),
     [
-        ({"total_kvs": 3, "total_bytes": 4, "crc64xor": 0}, "counts 2 records, backupmeta says 3"),
-        ({"total_bytes": 5}, "counts 4 plain bytes, backupmeta says 5"),
+        (
+            {"total_kvs": 3, "total_bytes": 4, "crc64xor": 0},
+            "contains 2 records, backupmeta says 3",
+        ),
+        ({"total_bytes": 5}, "contains 4 uncompressed bytes, backupmeta says 5"),
         ({"crc64xor": 1}, f"has crc64xor {CRC:016x}, backupmeta says 0000000000000001"),
     ],
 )
@@ -199,9 +202,9 @@ def test_a_long_value_that_nothing_refers_to_is_named(made: MadeBackup) -> None:
         "default", [(versioned_key(key, ts), LONG) for key, ts in ((b"a", 5), (b"b", 6))]
     )
     assert told(made) == [
-        f"{file.name}: the value of key 61 at start_ts 5 is referred to by no record of "
+        f"{file.name}: the value of key 61 at start_ts 5 is not referenced by any write record in "
         f"{write.name}",
-        f"{file.name}: the value of key 62 at start_ts 6 is referred to by no record of "
+        f"{file.name}: the value of key 62 at start_ts 6 is not referenced by any write record in "
         f"{write.name}",
         f"{write.name}: the value of key 62 at start_ts 5 is missing from {file.name}",
     ]
@@ -212,8 +215,8 @@ def test_values_without_any_file_are_missing_from_the_backup(made: MadeBackup) -
     made.add("default", [(versioned_key(b"n", 5), LONG)], start_key=b"m")
     assert told(made) == [
         f"{made.files[0].name}: the value of key 61 at start_ts 5 is missing from the backup",
-        f"{made.files[1].name}: the value of key 6E at start_ts 5 is referred to by no record of "
-        "the backup",
+        f"{made.files[1].name}: the value of key 6E at start_ts 5 is not referenced by any "
+        "write record in the backup",
     ]
 
 
@@ -246,7 +249,7 @@ def test_an_encrypted_file_is_told_and_the_others_are_checked(made: MadeBackup) 
     made.add("default", [(versioned_key(b"a", 6), LONG)], total_kvs=7, total_bytes=0, crc64xor=0)
     found = told(made)
     assert any(text.endswith("cannot be checked without its key") for text in found)
-    assert any("counts 1 records, backupmeta says 7" in text for text in found)
+    assert any("contains 1 records, backupmeta says 7" in text for text in found)
     assert not any("is missing" in text for text in found)
 
 
@@ -257,15 +260,15 @@ def test_other_bytes_than_those_that_were_written_are_found(deep: bool, made: Ma
     made.add("write", [put(b"n", 10)], name="gone.sst", start_key=b"n")
     (made.folder / "gone.sst").unlink()
     assert told(made, deep=deep) == [
-        f"{made.files[0].name}: its SHA-256 is not the one in backupmeta",
-        f"{made.files[1].name}: backupmeta has no SHA-256 of it",
+        f"{made.files[0].name}: the file's SHA-256 does not match backupmeta",
+        f"{made.files[1].name}: backupmeta has no SHA-256 for this file",
         "gone.sst: is missing",
     ]
 
 
 def test_a_family_that_no_transactional_backup_has_is_told(made: MadeBackup) -> None:
     made.add("lock", [put(b"a", 10)])
-    assert "column family 'lock' is none of a transactional backup" in told(made)[0]
+    assert "column family 'lock' is not valid in a transactional backup" in told(made)[0]
 
 
 def test_two_files_of_a_family_over_one_range_are_both_checked(made: MadeBackup) -> None:

@@ -146,13 +146,15 @@ def test_bytes_that_mean_nothing_are_found_without_a_report(taken: Path) -> None
     assert told(of(taken)) == []
     with (taken / "backupmeta").open("ab") as file:
         file.write(b"\xb2\x01\x00")  # db_maps, which no archive needs
-    assert told(of(taken)) == ["backupmeta: holds bytes that bkctl would not have written"]
+    assert told(of(taken)) == [
+        "backupmeta: the file contains bytes that bkctl would not have written"
+    ]
 
 
 def test_a_backupmeta_that_cannot_be_read_is_damage(taken: Path) -> None:
     (taken / "backupmeta").write_bytes(b"\xff" * 20)
     [text] = told(of(taken))
-    assert text.startswith("backupmeta: no readable protobuf (20 bytes)")
+    assert text.startswith("backupmeta: not a valid protobuf message (20 bytes)")
 
 
 def test_a_report_that_cannot_be_read_is_damage(taken: Path) -> None:
@@ -174,7 +176,7 @@ def test_figures_that_the_report_contradicts_are_all_told(taken: Path) -> None:
 def test_a_report_of_a_run_that_failed_contradicts_a_backup(taken: Path) -> None:
     report = json.loads((taken / "report.json").read_text())
     (taken / "report.json").write_text(json.dumps(report | {"status": "partial"}))
-    assert told(of(taken)) == ["backupmeta: status is ok by backupmeta, partial by report.json"]
+    assert told(of(taken)) == ["backupmeta: status is ok in backupmeta, but partial in report.json"]
 
 
 @pytest.mark.parametrize(
@@ -203,8 +205,9 @@ def test_files_keep_to_the_backups_window_and_ranges(tmp_path: Path) -> None:
     made.add("write", [put(b"c", 20)], start_key=b"c", end_key=b"b")
     made.publish()
     assert told(made.backup_dir) == [
-        f"{made.files[0].name}: holds the versions (9, 100], the backup those of (10, 100]",
-        f"{made.files[1].name}: its range ends before it begins",
+        f"{made.files[0].name}: the file's time range (9, 100] is not within the backup's "
+        "time range (10, 100]",
+        f"{made.files[1].name}: the file's key range ends before it starts",
     ]
 
 
@@ -215,7 +218,7 @@ def test_raw_files_lie_in_the_backups_ranges(tmp_path: Path) -> None:
     made.add("default", [(b"zb", b"v")], start_key=b"b")
     made.publish()
     assert told(made.backup_dir) == [
-        f"{made.files[1].name}: its range lies outside those of the backup"
+        f"{made.files[1].name}: the file's key range is outside the key ranges of the backup"
     ]
 
 

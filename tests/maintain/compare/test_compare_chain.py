@@ -167,9 +167,10 @@ def test_a_chain_whose_base_is_gone_is_compared_by_itself_and_that_is_said(chain
     found = chain.verify("next")
     assert found.differences is not None
     assert found.differences.total == 0
-    assert "next needs full" in found.differences.alone
+    assert "next needs the base backup full" in found.differences.alone
     assert [each.what for each in found.damages] == [
-        "backup next needs full, and there is none; bring it back, or take another backup"
+        "backup next needs the base backup full, which is missing. Copy it back into the "
+        "repository, or take a new full backup"
     ]
 
 
@@ -180,7 +181,7 @@ def test_a_file_that_is_missing_from_the_base_is_damage_of_the_chain(chain: Chai
     chain.back_up("next", 200)
     next((chain.repository / "full").glob("*.sst")).unlink()
     found = [each.what for each in chain.verify("next").damages]
-    assert "it builds on full: 1 of its 1 files are missing" in found
+    assert "its base backup full is not usable: 1 of its 1 files are missing" in found
 
 
 def test_damage_of_a_base_is_named_with_the_backup(chain: Chain) -> None:

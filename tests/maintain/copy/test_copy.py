@@ -185,7 +185,7 @@ def test_wherever_it_is_cut_off_the_next_copy_goes_on(
 
 def test_files_of_an_earlier_copy_are_kept_if_they_are_whole(source: Path, target: Path) -> None:
     seen: list[int] = []
-    with pytest.raises(CancelledError, match="what was copied is kept for the next copy"):
+    with pytest.raises(CancelledError, match="the files copied so far are kept"):
         copy(
             asked(source, target, "full"),
             lambda progress: seen.append(progress.files),
@@ -214,7 +214,7 @@ def test_of_a_damaged_backup_and_what_builds_on_it_nothing_is_published(
         "other": "copied",
     }
     (finding,) = next(each.findings for each in result.backups if each.findings)
-    assert str(finding) == f"{file.name}: its SHA-256 is not the one in backupmeta"
+    assert str(finding) == f"{file.name}: the file's SHA-256 does not match backupmeta"
     assert not result.is_whole
     assert sorted(path.parent.name for path in target.rglob("backupmeta")) == ["full", "other"]
 
@@ -252,7 +252,7 @@ def test_backups_whose_base_is_gone_are_left_out_of_all_and_refused_by_name(
     BackupDir(LocalStorage(source), "full").delete()
     result = copy(asked(source, target))
     assert states(result) == {"other": "copied", "incr": "left out", "next": "left out"}
-    with pytest.raises(UsageError, match="needs one that ends at 10"):
+    with pytest.raises(UsageError, match="needs the base backup that ends at 10"):
         copy(asked(source, target, "next"))
 
 
@@ -266,7 +266,9 @@ def test_what_is_something_else_in_the_target_is_left_alone(
         publish(LocalStorage(target), tmp_path, "full", (0, 9), 1)
     before = tree(target)
     place = target / "full" if state == "single" else target
-    with pytest.raises(UsageError, match=r"another one|no copy of this one|is a single"):
+    with pytest.raises(
+        UsageError, match=r"differs from the backup|not a copy of the source|is a single"
+    ):
         copy(asked(source, place))
     assert tree(target) == before
 
@@ -277,9 +279,9 @@ def test_a_backup_without_a_folder_of_its_own_gets_one(source: Path, target: Pat
 
 
 def test_places_that_make_no_sense_are_refused(source: Path, target: Path) -> None:
-    with pytest.raises(UsageError, match="is source and target"):
+    with pytest.raises(UsageError, match="cannot copy a repository to itself"):
         asked(source, source)
-    with pytest.raises(UsageError, match="keeps nothing"):
+    with pytest.raises(UsageError, match="discards all data"):
         CopyRequest(parse_storage(str(source)), parse_storage("noop://"))
     with pytest.raises(StorageError):
         copy(asked(source / "nowhere", target))
@@ -293,6 +295,6 @@ def test_a_copy_that_lacks_files_is_not_taken_for_one(source: Path, target: Path
     for result in (plan_copy(request), copy(request)):
         states = {each.name: each.state.value for each in result.backups}
         assert states.pop("full") == "left out"
-        assert "1 of its 2 files are missing; remove it there" in result.backups[0].why
+        assert "1 of its 2 files are missing; remove it from the target" in result.backups[0].why
         assert not result.is_whole
     assert states == {"other": "copied", "incr": "left out", "next": "left out"}

@@ -264,7 +264,7 @@ def test_gaps_that_all_backups_have_are_told_again(tmp_path: Path) -> None:
 
 def test_an_incremental_whose_base_is_gone_is_refused(repository: Path) -> None:
     (repository / "b1" / "backupmeta").unlink()
-    with pytest.raises(UsageError, match="there is none"):
+    with pytest.raises(UsageError, match="which is missing"):
         merged(repository, name="m")
 
 

@@ -67,5 +67,5 @@ def test_backups_of_one_file_are_read_on_different_days() -> None:
     ["", "0/7", "8/7", "1/0", "1/99999", "0%", "101%", "5", "-1/7", "٢/7", "1/7 ", "0.0001%"],
 )
 def test_what_is_no_part_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no part of the files"):
+    with pytest.raises(UsageError, match="invalid subset"):
         parse_subset(text, 0.0)

@@ -79,21 +79,21 @@ def test_a_name_is_used_once(storage: LocalStorage, scratch: Path) -> None:
     with pytest.raises(UsageError, match=r"backup full is unfinished.*--name"):
         BackupDir(storage, "full").claim(b"")
     backup_dir.publish(meta_of(), REPORT)
-    with pytest.raises(UsageError, match=r"backup full exists already.*--name"):
+    with pytest.raises(UsageError, match=r"backup full already exists.*--name"):
         BackupDir(storage, "full").claim(b"")
     assert backup_dir.read_claim() == b""
 
 
 def test_a_folder_of_other_files_is_not_claimed(storage: LocalStorage) -> None:
     storage.write("full/notes/x", b"")
-    with pytest.raises(UsageError, match=r"no backup\.lock \(full/notes/x\).*--name"):
+    with pytest.raises(UsageError, match=r"\(such as full/notes/x\) but no backup\.lock.*--name"):
         BackupDir(storage, "full").claim(b"")
     assert [info.name for info in storage.list()] == ["full/notes/x"]
 
 
 def test_a_backup_of_br_without_a_lock_is_not_claimed(storage: LocalStorage) -> None:
     storage.write("full/backupmeta", b"")
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         BackupDir(storage, "full").claim(b"")
 
 
@@ -279,7 +279,7 @@ def test_damaged_descriptions_are_told_with_their_place(storage: LocalStorage) -
     storage.write("full/backupmeta", b"\xff\xff")
     storage.write("full/report.json", b"{")
     place = f"{storage.url}: backup full"
-    with pytest.raises(CorruptionError, match=f"{place}: backupmeta: no readable protobuf"):
+    with pytest.raises(CorruptionError, match=f"{place}: backupmeta: not a valid protobuf"):
         backup_dir.read_meta()
     with pytest.raises(CorruptionError, match=f"{place}: report.json: no readable JSON"):
         backup_dir.read_report()

@@ -78,7 +78,7 @@ def test_files_that_are_encrypted_want_their_key(tmp_path: Path) -> None:
     assert "encrypted" in bkctl("show", "b", "--storage", archive).stdout
     refused = bkctl("verify", "--level", "deep", "--storage", archive)
     assert refused.code == 2
-    assert "is encrypted; give its key" in refused.stderr
+    assert "is encrypted; specify its key" in refused.stderr
     assert bkctl("verify", "--level", "deep", "--storage", archive, *WITH_KEY).code == 0
     found = bkctl("get", "62", "--storage", archive, "--json", *WITH_KEY)
     assert found.document["value"] == b"2".hex()
@@ -128,7 +128,7 @@ def test_pairs_without_an_end_are_compared_with_no_store(tmp_path: Path) -> None
     options = ("--against", store.path, "--region-map", "store")
     refused = bkctl("verify", "--storage", archive, *options)
     assert refused.code == 2
-    assert "does not say as of when" in refused.stderr
+    assert "it has no backup timestamp" in refused.stderr
 
 
 def of_tables(folder: Path, *, indexed: bool, database: str = "shop") -> BrArchive:
@@ -220,16 +220,16 @@ def test_copies_of_whole_files_are_refused_by_name(tmp_path: Path) -> None:
     node = backup_pb2.MetaFile(backup_ranges=inline.meta.ranges)
     indexed.put("file_index", "datafile", node)
     for archive in (marked, inline, indexed):
-        assert "is of br's mode FILE" in refusal(archive)
+        assert "was taken in br's mode FILE" in refusal(archive)
 
 
 def test_what_a_newer_br_may_write_is_refused_by_name(tmp_path: Path) -> None:
     unknown = of_txn(tmp_path / "unknown")
     unknown.meta.MergeFromString(b"\xda\x01\x01a")
-    assert "has a field 27" in refusal(unknown)
+    assert "unknown protobuf field 27" in refusal(unknown)
     node = of_tables(tmp_path / "node", indexed=True)
     node.meta.file_index.MergeFromString(b"\x3a\x01a")
-    assert "has a field 7" in refusal(node)
+    assert "unknown protobuf field 7" in refusal(node)
     later = of_txn(tmp_path / "later")
     later.meta.backup_schema_version = 2
     assert "schema version 2" in refusal(later)

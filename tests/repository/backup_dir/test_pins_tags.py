@@ -70,7 +70,7 @@ def test_of_many_changes_at_once_all_count(storage: LocalStorage) -> None:
 def test_marks_that_cannot_be_read_count_as_a_pin(storage: LocalStorage, content: bytes) -> None:
     backup = BackupDir(storage, "b")
     storage.write("b/tags.json", content)
-    with pytest.raises(CorruptionError, match="counts as pinned"):
+    with pytest.raises(CorruptionError, match="is treated as pinned"):
         read_marks(storage, backup)
     changed = change_marks(storage, backup, lambda marks: Marks(marks.is_pinned, ("x",)))
     assert changed == read_marks(storage, backup) == Marks(True, ("x",))
@@ -78,7 +78,7 @@ def test_marks_that_cannot_be_read_count_as_a_pin(storage: LocalStorage, content
 
 @pytest.mark.parametrize("tag", ["", "a b", "a,b", "a\n", "x" * 65, "\x1b[1m"])
 def test_what_can_be_no_tag(tag: str) -> None:
-    with pytest.raises(UsageError, match="cannot be one"):
+    with pytest.raises(UsageError, match="invalid tag"):
         check_tag(tag)
 
 

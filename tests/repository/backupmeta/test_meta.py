@@ -211,7 +211,7 @@ def test_what_reading_an_index_object_raises_passes_through() -> None:
 
 def test_an_index_that_goes_in_a_circle_is_refused() -> None:
     circle = backup_pb2.MetaFile(meta_files=[backup_pb2.File(name="node")])
-    with pytest.raises(CorruptionError, match="names node twice"):
+    with pytest.raises(CorruptionError, match="lists node twice"):
         decode_meta(indexed(circle), "x", lambda name: bytes(circle.SerializeToString()))
 
 
@@ -250,10 +250,10 @@ def test_an_index_that_grows_without_end_is_refused(monkeypatch: pytest.MonkeyPa
         (replace(a_file(), name="/etc/passwd"), "is refused"),
         (replace(a_file(), name=""), "is refused"),
         (replace(a_file(), name="a\x1b[2J"), "is refused"),
-        (replace(a_file(), sha256=b"short"), "SHA-256 of 5 bytes"),
-        (replace(a_file(), size=2**63), "absurd size"),
-        (replace(a_file(), total_kvs=2**63), "absurd record count"),
-        (replace(a_file(), total_bytes=2**64 - 1), "absurd byte count"),
+        (replace(a_file(), sha256=b"short"), "SHA-256 has 5 bytes"),
+        (replace(a_file(), size=2**63), "size of .* implausibly large"),
+        (replace(a_file(), total_kvs=2**63), "record count of .* implausibly large"),
+        (replace(a_file(), total_bytes=2**64 - 1), "byte count of .* implausibly large"),
         (replace(a_file(), cf="a\nb"), "column family"),
         (replace(a_file(), cf="c" * 65), "column family"),
     ],

@@ -73,5 +73,5 @@ def test_a_name_that_passes_is_one_part_of_an_object_name(name: str) -> None:
 
 def test_no_new_backup_is_called_as_the_newest_is() -> None:
     check_backup_name("latest")
-    with pytest.raises(UsageError, match="latest means the newest"):
+    with pytest.raises(UsageError, match="'latest': that name always means the newest"):
         check_new_name("latest")

@@ -68,7 +68,7 @@ def test_a_base_that_was_taken_anew_is_another_one() -> None:
         assert names(catalog(base, incremental).resolve("one")) == [base.name, "one"]
     of_other = structs.replace(merged, facts=structs.replace(merged.facts, merged_sha256=b"now"))
     for base in (other, of_other):
-        with pytest.raises(UsageError, match="needs full as it was before that was taken anew"):
+        with pytest.raises(UsageError, match=r"needs the base backup full .*is a different one"):
             catalog(other, base, incremental).resolve("one")
 
 
@@ -81,7 +81,7 @@ def test_raw_pairs_build_on_the_base_that_they_name() -> None:
     incremental = backup("i", 10, 20, mode="raw", cf="default", base="a", api_version=0)
     assert names(catalog(full, other, incremental).resolve("i")) == ["a", "i"]
     assert names(catalog(full, other, merged, incremental).resolve("i")) == ["m", "i"]
-    with pytest.raises(UsageError, match="needs a, and there is none"):
+    with pytest.raises(UsageError, match="needs the base backup a, which is missing"):
         catalog(other, incremental).resolve("i")
 
 
@@ -104,7 +104,7 @@ def test_an_incremental_without_its_base_is_an_orphan() -> None:
     assert repository.chains.is_orphan(TWO)
     assert not repository.chains.is_orphan(FULL)
     assert drawn(repository.chains.roots) == [("full", []), ("two", [("three", [])])]
-    with pytest.raises(UsageError, match="three needs one that ends at 20"):
+    with pytest.raises(UsageError, match="three needs the base backup that ends at 20"):
         repository.resolve("three")
 
 
@@ -165,7 +165,7 @@ def test_a_time_means_the_newest_backup_that_ends_by_then(at: int, chain: list[s
 
 
 def test_a_time_before_the_first_backup_is_refused() -> None:
-    with pytest.raises(UsageError, match="the first ends at 10"):
+    with pytest.raises(UsageError, match="the earliest ends at 10"):
         catalog(FULL, ONE).resolve(at=9)
 
 
@@ -194,7 +194,7 @@ def test_the_newest_of_one_of_several_stores_is_asked_for_by_its_id() -> None:
     assert names(repository.resolve(store_id=2)) == ["other"]
     assert names(repository.resolve(at=30, store_id=1)) == ["full", "one"]
     assert names(repository.resolve("later", store_id=1)) == ["later"]
-    with pytest.raises(UsageError, match="of store 9 alone; there are those of 1, 2, 3"):
+    with pytest.raises(UsageError, match="of store 9; it has backups of stores 1, 2, 3"):
         repository.resolve(store_id=9)
     with pytest.raises(UsageError, match="with --store-id, or by its name"):
         repository.resolve()

@@ -190,7 +190,7 @@ def test_other_folders_are_told_apart(storage: LocalStorage) -> None:
     storage.write(".hidden/backupmeta", b"")
     (backup,) = read_catalog(storage).backups
     assert (backup.name, backup.state) == ("docs", BackupState.UNFINISHED)
-    assert "perhaps no backup" in backup.remark
+    assert "may not be a backup" in backup.remark
 
 
 def test_an_empty_repository_is_empty_and_a_missing_one_an_error(

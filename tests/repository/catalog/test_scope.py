@@ -61,7 +61,7 @@ def test_the_backup_of_another_database_is_not_a_base(tmp_path):
     assert bkctl("verify", "--all", "--storage", tmp_path, "--level", "size").code == 5
     refused = bkctl("scan", "crm-inc", "--storage", tmp_path)
     assert refused.code == 2
-    assert "needs a backup of table `crm`.`people` that ends at 100" in refused.stderr
+    assert "needs the base backup of table `crm`.`people` that ends at 100" in refused.stderr
     # By its own URL, the backup is verified without a chain.
     assert bkctl("verify", "--storage", tmp_path / "crm-inc", "--level", "size").code == 0
 

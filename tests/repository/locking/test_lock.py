@@ -111,7 +111,7 @@ def test_a_holder_elsewhere_is_dead_when_its_heart_stood_still_long_enough(
     lock.acquire()
     assert 120 <= sum(clock.slept) <= 130
     assert held_by(storage).command == "test"
-    assert ["looks left behind" in said[0], "took over" in said[1]] == [True, True]
+    assert ["looks stale" in said[0], "took over" in said[1]] == [True, True]
     lock.release()
     assert storage.stat(NAME) is None
 
@@ -193,7 +193,7 @@ def test_a_lost_lock_is_noticed_and_the_new_one_left_alone(
             storage.create(NAME, theirs)
         clock.now += later
         for _ in range(2):
-            with pytest.raises(LockLostError, match=r"this run's lock (was taken over by|is gone)"):
+            with pytest.raises(LockLostError, match=r"repository lock was (taken over by|removed)"):
                 lock.check()
     assert (storage.read(NAME) if theirs is not None else storage.stat(NAME)) == theirs
 
@@ -243,7 +243,7 @@ def test_a_lock_that_cannot_be_read_is_held_by_someone_unknown(
 ) -> None:
     storage.create(NAME, content)
     clock = Clock()
-    with pytest.raises(RepositoryLockedError, match="a run of unknown host"):
+    with pytest.raises(RepositoryLockedError, match="a run on an unknown host"):
         lock_on(storage, clock).acquire()
     make_old(storage)
     lock_on(storage, clock).acquire()

@@ -137,7 +137,7 @@ def test_encrypted_files_are_read_with_their_key_only(
             assert reader.get(key).value == found[key]
     with reading(repository, cipher=OTHER) as reader, pytest.raises(UsageError, match="is wrong"):
         reader.get(key)
-    with reading(repository) as reader, pytest.raises(UsageError, match="is encrypted; give"):
+    with reading(repository) as reader, pytest.raises(UsageError, match="is encrypted; specify"):
         reader.get(key)
 
 

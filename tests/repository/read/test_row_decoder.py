@@ -56,7 +56,7 @@ def entries(reader: ChainReader, name: str) -> list[Entry]:
 def test_damaged_rows_leave_the_others_readable(reader: ChainReader) -> None:
     found = entries(reader, "test.torn")
     assert [each.row and each.row["v"] for each in found] == [b"v0", None, None, b"v3"]
-    assert ["it is damaged: " in each.why_not for each in found] == [False, True, True, False]
+    assert ["row is corrupt: " in each.why_not for each in found] == [False, True, True, False]
 
 
 def test_a_type_that_is_unknown_is_told(reader: ChainReader) -> None:
@@ -68,7 +68,7 @@ def test_a_type_that_is_unknown_is_told(reader: ChainReader) -> None:
 
 def test_rows_of_a_table_that_is_gone_are_as_they_are_stored(reader: ChainReader) -> None:
     every = list(RowReader(reader).read(reader.scan(b"t", b"u")))
-    reasons = [each.why_not for each in every if "no such table" in each.why_not]
+    reasons = [each.why_not for each in every if "table does not exist" in each.why_not]
     assert len(reasons) == 4
     others = list(RowReader(reader).read(reader.scan(b"", b"t")))
     assert others
@@ -91,4 +91,4 @@ def test_among_very_many_schemas_a_table_is_found_by_its_name(
     monkeypatch.setattr(chain_tables, "_MAX_DATABASES", 0)
     (answer,) = other.scan(row_key(20, number(1)), row_key(20, number(2)))
     (entry,) = RowReader(other).read([answer])
-    assert "write the key by its name" in entry.why_not
+    assert "specify the key by table name" in entry.why_not

@@ -45,15 +45,15 @@ def test_what_nothing_builds_on_goes(storage: LocalStorage) -> None:
 
 
 def test_what_others_build_on_stays_unless_they_go_too(storage: LocalStorage) -> None:
-    with pytest.raises(UsageError, match=r"one, two, left build on full; .*--with-dependents"):
+    with pytest.raises(UsageError, match=r"one, two, left depend on full. .*--with-dependents"):
         plan(storage, "full")
-    with pytest.raises(UsageError, match="left builds on two"):
+    with pytest.raises(UsageError, match="left depends on two"):
         plan(storage, "full", "one", "two")
     named = plan(storage, "full", "one", "two", "left")
     assert going(named).keys() == {"full", "one", "two", "left"}
     assert going(plan(storage, "one", with_dependents=True)) == {
-        "left": "builds on one",
-        "two": "builds on one",
+        "left": "depends on one",
+        "two": "depends on one",
         "one": "named",
     }
     # Cut off anywhere, what is left has all that it builds on.
@@ -66,14 +66,14 @@ def test_of_two_that_something_can_build_on_either_may_go(
     publish(storage, tmp_path, "merged", 0, ts(2))
     assert going(plan(storage, "merged")).keys() == {"merged"}
     assert going(plan(storage, "full", "one")).keys() == {"full", "one"}
-    with pytest.raises(UsageError, match="two, left build on merged"):
+    with pytest.raises(UsageError, match="two, left depend on merged"):
         plan(storage, "merged", "one")
 
 
 def test_a_damaged_backup_is_no_base_to_fall_back_on(storage: LocalStorage, tmp_path: Path) -> None:
     publish(storage, tmp_path, "merged", 0, ts(2))
     storage.write("one/backupmeta", b"\xff" * 9)
-    with pytest.raises(UsageError, match="build on merged"):
+    with pytest.raises(UsageError, match="depend on merged"):
         plan(storage, "merged")
     assert going(plan(storage, "one")) == {"one": "named"}
 
@@ -82,8 +82,8 @@ def test_a_damaged_backup_is_no_base_to_fall_back_on(storage: LocalStorage, tmp_
     ("name", "message"),
     [
         ("ful", "did you mean full"),
-        ("latest", "name the backup"),
-        ("notes", "no backup of bkctl's or br's, and never touched"),
+        ("latest", "Specify the backup by name"),
+        ("notes", "not a backup written by bkctl or br"),
     ],
 )
 def test_what_is_refused(storage: LocalStorage, name: str, message: str) -> None:
@@ -94,7 +94,9 @@ def test_what_is_refused(storage: LocalStorage, name: str, message: str) -> None
 
 def test_a_backup_of_which_a_part_is_being_taken_stays(storage: LocalStorage) -> None:
     storage.write("left/parts/store-4.lock", b"{}")
-    with pytest.raises(RepositoryLockedError, match="a part of backup left is being taken"):
+    with pytest.raises(
+        RepositoryLockedError, match="left: one of its per-store backups is running"
+    ):
         plan(storage, "left")
     later = plan_deletion(storage, ["left"], time.time() + 3600)
     assert going(later) == {"left": "named"}

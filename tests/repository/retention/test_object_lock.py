@@ -56,10 +56,12 @@ def test_what_is_kept_stays_whole_and_the_others_go(
     reasons = {decision.name: decision.reasons for decision in planned.decisions}
     day = time.strftime("%Y-%m-%dT%H", time.gmtime(time.time() + 30 * DAY + 5))[:10]
     (why,) = reasons["incr"]
-    assert why.startswith(f"kept from deletion by the storage until {day}")
-    assert reasons["full"] == ("incr builds on it",)
+    assert why.startswith(f"protected from deletion by the storage until {day}")
+    assert reasons["full"] == ("incr depends on it",)
     assert [each.name for each in carry_out(plain, planned, lambda: None)] == ["old"]
-    with pytest.raises(UsageError, match=rf"incr is kept from .* until {day}.*nothing was deleted"):
+    with pytest.raises(
+        UsageError, match=rf"incr is protected from .* until {day}.*nothing was deleted"
+    ):
         plan_deletion(plain, ["full", "incr"], time.time())
     names = [entry.name for entry in list_backups(plain) if entry.complete]
     assert names == ["full", "incr", "new"]
@@ -95,6 +97,6 @@ def test_what_a_run_left_that_was_cut_off_while_it_published_is_told(
     if storage.url.startswith("s3"):  # where only a version is kept, and that goes by itself
         assert not decision.is_kept
         return
-    assert decision.reasons[0].startswith("kept from deletion")
+    assert decision.reasons[0].startswith("protected from deletion")
     with pytest.raises(StorageError, match=r"cannot be deleted .*wait for its end"):
         backup_dir.delete()

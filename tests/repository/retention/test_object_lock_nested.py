@@ -24,5 +24,7 @@ def test_neither_prune_nor_delete_takes_it_along(tmp_path):
     with open_storage(parse_storage(str(nights.repository.parent))) as storage:
         plan = plan_prune(storage, RetentionPolicy(last=1), 0, NOW)
         assert [each.name for each in plan.removals] == ["two"]
-        with pytest.raises(UsageError, match="one is the folder of another backup, one/inner"):
+        with pytest.raises(
+            UsageError, match="one is the parent directory of another backup, one/inner"
+        ):
             plan_deletion(storage, ["one"], NOW)

@@ -107,7 +107,7 @@ def test_what_a_kept_backup_builds_on_is_kept() -> None:
 def test_the_reasons_are_told() -> None:
     verdicts = judge(Chains("local:///r", CHAIN[:2]), RetentionPolicy(last=1, daily=3))
     assert [verdict.reasons for verdict in verdicts] == [
-        ("oldest, while daily is below 3", "i1 builds on it"),
+        ("oldest backup, kept while there are fewer than 3 daily backups", "i1 depends on it"),
         ("last 1 of 1", "daily 1 of 3 (2026-01-01)"),
     ]
 
@@ -147,9 +147,9 @@ def test_what_cannot_be_restored_stays_and_counts_for_nothing() -> None:
         verdict.backup.name: "; ".join(verdict.reasons)
         for verdict in judge(Chains("local:///r", backups), RetentionPolicy(last=1))
     }
-    assert reasons["damaged"].startswith("damaged, never removed: bad sum")
-    assert reasons["above"] == "builds on damaged, which is damaged; never removed"
-    assert reasons["orphan"].startswith("what it builds on is missing")
+    assert reasons["damaged"].startswith("corrupt, never pruned: bad sum")
+    assert reasons["above"] == "depends on damaged, which is corrupt; never pruned"
+    assert reasons["orphan"].startswith("cannot be restored because its base backup is missing")
 
 
 def test_what_a_wrong_clock_dated_ahead_takes_no_other_backups_place() -> None:
@@ -172,7 +172,7 @@ def test_what_an_unfinished_run_would_build_on_stays() -> None:
     chains = Chains("local:///r", [*backups, unfinished])
     verdicts = judge(chains, RetentionPolicy(last=1), [unfinished])
     assert [(v.backup.name, v.reasons[0]) for v in verdicts if v.is_kept] == [
-        ("1", "unfinished u builds on it"),
+        ("1", "unfinished backup u depends on it"),
         ("2", "last 1 of 1"),
     ]
 

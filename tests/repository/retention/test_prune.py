@@ -94,7 +94,7 @@ def test_leftovers_go_when_they_are_old(storage: Storage, tmp_path: Path) -> Non
     plan = prune(storage)
     (leftover,) = plan.of(DirectoryKind.LEFTOVER)
     assert (leftover.is_kept, leftover.objects) == (True, 3)
-    assert "begun by host h, pid 1; can be resumed" in leftover.reasons[0]
+    assert "started by host h, pid 1; can be resumed" in leftover.reasons[0]
     # What it would build on if it were resumed waits with it.
     assert folders(storage) == {"full1": True, "full2": True, "left": False}
     prune(storage, later=WEEK + 60)
@@ -145,7 +145,7 @@ def test_a_damaged_backup_stays_and_is_told_of(local: LocalStorage, tmp_path: Pa
     plan = prune(local)
     (damaged,) = plan.of(DirectoryKind.DAMAGED)
     assert (damaged.name, damaged.is_kept) == ("full1", True)
-    assert "damaged, never removed" in damaged.reasons[0]
+    assert "corrupt, never pruned" in damaged.reasons[0]
     assert folders(local) == {"full1": True, "full2": True}
 
 
@@ -162,7 +162,7 @@ def test_nothing_goes_for_one_that_lacks_files(
             local.write(file, content)
     plan = prune(local)
     assert folders(local) == {"full2": True, "full3": True, "full4": True}
-    why = "1 of its 2 files are missing" if content is None else "some are cut short"
+    why = "1 of its 2 files are missing" if content is None else "some are truncated"
     assert [why in each.reasons[0] for each in plan.of(DirectoryKind.DAMAGED)] == [True, True]
 
 
@@ -195,15 +195,15 @@ def test_of_several_stores_one_can_be_pruned_alone(local: LocalStorage, tmp_path
     plan = plan_prune(local, LAST, 0, time.time() + 60, store_id=2)
     assert [decision.name for decision in plan.removals] == ["left2", "old2"]
     reasons = {decision.name: decision.reasons for decision in plan.decisions}
-    assert reasons["old1"] == reasons["left1"] == ("of another store",)
+    assert reasons["old1"] == reasons["left1"] == ("backup of another store",)
 
 
 def test_what_is_no_repository_is_refused(local: LocalStorage, tmp_path: Path) -> None:
     publish(local, tmp_path, "full", 0, ts(1))
     inner = LocalStorage(tmp_path / "root" / "full")
-    with pytest.raises(UsageError, match="is a single backup and no repository"):
+    with pytest.raises(UsageError, match="is a single backup, not a repository"):
         plan_prune(inner, LAST, 0, time.time())
-    with pytest.raises(UsageError, match="nothing says what to keep"):
+    with pytest.raises(UsageError, match="without a retention rule"):
         plan_prune(local, RetentionPolicy(), 0, time.time())
 
 
