@@ -1,1 +1,1 @@
-"""Byte-level codecs shared by every room: memcomparable keys, varints, CRC-64, timestamps."""
+"""Encode and decode low-level formats: memcomparable keys, varints, checksums, timestamps."""

@@ -1,12 +1,12 @@
-"""Encryption as br and TiKV have it: a block cipher in counter mode, a random IV for each file.
+"""Encrypt and decrypt files as br and TiKV do: counter mode, with a random IV per file.
 
-Counter mode keeps a file's length, and a file can be decrypted from anywhere: block number n of 16
-bytes is XORed with AES(key, IV + n), IV and sum being big-endian numbers of 128 bits. It protects
-no file against changes: of a backup, the SHA-256 of the stored bytes does that.
+Counter mode preserves a file's length and allows decryption from any offset: the 16-byte block
+number n is XORed with AES(key, IV + n), where the IV and the sum are 128-bit big-endian integers.
+It does not detect tampering; for a backup, the SHA-256 of the stored bytes does that.
 
-Backups take AES only, as br does; a store may have SM4, too, a cipher of the same block size.
+Backups use only AES, as in br. A store may also use SM4, which has the same block size.
 
-Keys are written in hexadecimal, on the command line or in a file, as br takes them.
+As in br, keys are specified in hexadecimal, on the command line or in a file.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _HASHED = b"bkctl content key"
 
 @dataclass(frozen=True, slots=True)
 class Cipher:
-    """A method of `ALL_KEY_SIZES` and its key, which no representation shows."""
+    """An encryption method from `ALL_KEY_SIZES` and its key. The repr omits the key."""
 
     method: str
     key: bytes = field(repr=False)
@@ -52,17 +52,18 @@ class Cipher:
         size = ALL_KEY_SIZES[self.method]
         if len(self.key) != size:
             raise UsageError(
-                f"{self.method} takes a key of {size} bytes ({2 * size} hexadecimal digits), "
-                f"not of {len(self.key)}"
+                f"{self.method} requires a key of {size} bytes ({2 * size} hexadecimal digits), "
+                f"but the key has {len(self.key)} bytes"
             )
 
     def at(self, iv: bytes, offset: int) -> CipherContext:
-        """What encrypts, or decrypts, a file's bytes from `offset` on.
+        """Return a context that encrypts or decrypts a file's bytes starting at `offset`.
 
-        Raises ValueError for a bad IV, UsageError where this machine cannot do the method.
+        Raises ValueError for an invalid IV, and UsageError if this machine's OpenSSL does not
+        support the method.
         """
         if len(iv) != IV_SIZE:
-            raise ValueError(f"an IV of {len(iv)} bytes")
+            raise ValueError(f"the encryption IV has {len(iv)} bytes instead of {IV_SIZE}")
         block, inside = divmod(offset, _BLOCK_SIZE)
         counter = (int.from_bytes(iv, "big") + block) % (1 << 8 * IV_SIZE)
         algorithm = SM4(self.key) if self.method == SM4_CTR else AES(self.key)
@@ -70,35 +71,35 @@ class Cipher:
             context = BlockCipher(algorithm, CTR(counter.to_bytes(IV_SIZE, "big"))).encryptor()
         except UnsupportedAlgorithm:
             raise UsageError(
-                f"{self.method}: the OpenSSL of this machine's cryptography library cannot do it; "
-                "run bkctl where it can"
+                f"{self.method}: the OpenSSL used by this machine's cryptography library does not "
+                "support this cipher; run bkctl on a machine that supports it"
             ) from None
         context.update(bytes(inside))
         return context
 
     def begin_file(self) -> tuple[bytes, CipherContext]:
-        """A random IV for a new file, and what encrypts that from its beginning on."""
+        """Return a random IV for a new file, and a context that encrypts it from the start."""
         iv = new_iv()
         return iv, self.at(iv, 0)
 
     @property
     def check_value(self) -> str:
-        """Tells whether another key is the same one, and nothing else about it."""
+        """A fingerprint that identifies the key without revealing anything else about it."""
         return hmac.new(self.key, _CHECKED, hashlib.sha256).hexdigest()[:16]
 
     @property
     def content_key(self) -> bytes:
-        """A key for hashes of plain data, which tells nothing about this one."""
+        """A derived key for hashing plaintext, which reveals nothing about the encryption key."""
         return hmac.new(self.key, _HASHED, hashlib.sha256).digest()
 
 
 def new_iv() -> bytes:
-    """A random IV."""
+    """Return a random initialization vector."""
     return os.urandom(IV_SIZE)
 
 
 def random_cipher() -> Cipher:
-    """A cipher with a key that nobody knows, for what only its maker reads."""
+    """Return a cipher with a random key, for temporary data that only its writer reads."""
     return Cipher("aes256-ctr", os.urandom(KEY_SIZES["aes256-ctr"]))
 
 
@@ -108,22 +109,31 @@ def make_cipher(
     key_file: Path | None,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Cipher | None:
-    """The cipher of the three options of br, None for no encryption.
+    """Build the cipher from br's three --crypter options; return None for no encryption.
 
-    `warn` is told of a key file that is not safe. Raises UsageError, which never shows a key.
+    `warn` is called if other users can read or write the key file. Raises UsageError, whose message
+    never contains a key.
     """
     if method is None and key is None and key_file is None:
         return None
     if method is None:
-        raise UsageError("a key is given without --crypter.method; give it too, like aes256-ctr")
+        raise UsageError(
+            "an encryption key was specified without --crypter.method; add it, for example "
+            "--crypter.method aes256-ctr"
+        )
     if method not in METHODS:
         raise UsageError(f"--crypter.method {method!a}: choose one of {', '.join(METHODS)}")
     if method == PLAINTEXT:
         if key is not None or key_file is not None:
-            raise UsageError("--crypter.method plaintext takes no key; leave the key out")
+            raise UsageError(
+                "--crypter.method plaintext takes no key; remove --crypter.key and "
+                "--crypter.key-file"
+            )
         return None
     if (key is None) == (key_file is None):
-        raise UsageError(f"{method} takes one key; give either --crypter.key or --crypter.key-file")
+        raise UsageError(
+            f"{method} requires exactly one key; specify either --crypter.key or --crypter.key-file"
+        )
     where = "--crypter.key" if key_file is None else f"--crypter.key-file {key_file}"
     text = key if key is not None else _read_key_file(key_file or Path(), warn)
     try:
@@ -138,7 +148,9 @@ def _read_key_file(path: Path, warn: Callable[[str], None]) -> str:
         content = read_small(path, _MAX_KEY_FILE)
         mode = path.stat().st_mode
     except UnfitFileError as e:
-        raise UsageError(f"--crypter.key-file {path}: holds no key ({e.strerror})") from None
+        raise UsageError(
+            f"--crypter.key-file {path}: not a usable key file ({e.strerror})"
+        ) from None
     except OSError as e:
         raise UsageError(f"--crypter.key-file {path}: cannot be read ({e.strerror})") from None
     try:
@@ -146,7 +158,12 @@ def _read_key_file(path: Path, warn: Callable[[str], None]) -> str:
     except UnicodeDecodeError:
         text = ""
     if not text:
-        raise UsageError(f"--crypter.key-file {path}: holds no key in hexadecimal")
+        raise UsageError(
+            f"--crypter.key-file {path}: the file does not contain a key in hexadecimal"
+        )
     if mode & (stat.S_IROTH | stat.S_IWOTH):
-        warn(f"--crypter.key-file {path}: others may read or change it; chmod o= takes that away")
+        warn(
+            f"--crypter.key-file {path}: other users may read or change the file; restrict it "
+            "with chmod o="
+        )
     return text

@@ -1,6 +1,6 @@
-"""CRC-32C, plain and in RocksDB's masked form: rotated right by 15 bits, plus A282EAD8.
+"""Compute CRC-32C, unmasked or in RocksDB's masked form (rotate right 15 bits, add A282EAD8).
 
-What is checked often holds checksums itself; the mask keeps those from undoing each other.
+Checksummed data often contains checksums itself; the mask keeps them from cancelling out.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ _U32 = 0xFFFFFFFF
 
 
 def crc32c(content: bytes | memoryview, before: int = 0) -> int:
-    """The CRC-32C of `content`, going on from that of the bytes `before` it."""
+    """Return the CRC-32C of `content`, continuing from the CRC `before` of the preceding bytes."""
     return iscsi(content, before)
 
 
 def masked_crc32c(content: bytes | memoryview) -> int:
-    """What RocksDB stores for `content` as a checksum of type crc32c."""
+    """Return the masked CRC-32C that RocksDB stores for `content`."""
     crc = iscsi(content)
     return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _U32
 
 
 def stored_crc32c(content: bytes | memoryview) -> bytes:
-    """The masked checksum as the four bytes that stand behind a block."""
+    """Return the masked CRC-32C as the four little-endian bytes that follow a block."""
     return masked_crc32c(content).to_bytes(4, "little")

@@ -1,9 +1,9 @@
-"""CRC-64/XZ, and the XOR of many messages' CRCs without a CRC for each.
+"""Compute CRC-64/XZ, and the XOR of many messages' CRCs without computing each CRC.
 
-A CRC that begins with a register of zeros is linear over XOR, and zeros before a message do not
-change it. So the messages themselves are XORed, aligned at their ends, and one CRC is run over the
-sum. To begin with all bits set, as this one does, is to invert a message's first eight bytes; what
-of those lies behind the end of a short one stays in the register.
+A CRC whose register starts at zero is linear over XOR, and leading zeros do not change it. The
+messages can therefore be aligned at their ends and XORed, and one CRC computed over the result.
+CRC-64/XZ starts with all bits set, which is equivalent to inverting a message's first eight bytes.
+For a shorter message, the remaining inverted bytes stay in the register.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from bkctl.codec.strings import (
 
 _ONES = (1 << 64) - 1
 _WORD = 8
-# Sums have a number for each length up to that of the longest message.
+# Longer messages are handled one by one, because the XOR buffer grows with the longest message.
 _LONG = 1 << 15
 _CACHED = 256 << 10
 
 
 def crc64(data: bytes) -> int:
-    """CRC-64/XZ of `data` (reflected 0xC96C5795D7870F42, init and xorout all ones)."""
+    """Return the CRC-64/XZ of `data` (reflected 0xC96C5795D7870F42, init and xorout all ones)."""
     return xz(data)
 
 
 def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
-    """The XOR of the CRCs of messages, at least one, each of a head and a tail behind it.
+    """Return the XOR of the CRCs of one or more messages, each a head followed by a tail.
 
-    Each head is a row of words, one at least, as they lie in memory; zeros follow its end.
+    Each head is a row of at least one 64-bit word in memory order, padded with zeros.
     """
     lengths, total = head_lengths + tails.lengths, 0
     if int(lengths.max()) > _LONG:
@@ -50,31 +50,37 @@ def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
             total ^= xz(tail, xz(head.tobytes()[:length]))
         heads, lengths, tails = heads[~is_long], lengths[~is_long], tails.take(~is_long)
     if len(lengths):
-        total ^= _of_heads(heads, lengths) ^ _of_tails(tails) ^ _ONES * (len(lengths) & 1)
+        total ^= (
+            _linear_crc_of_heads(heads, lengths)
+            ^ _linear_crc_of_tails(tails)
+            ^ _ONES * (len(lengths) & 1)
+        )
     return total
 
 
 def _linear(data: bytes | memoryview) -> int:
-    """What `data` leaves in a register of zeros."""
+    """Return the CRC register after processing `data`, starting from zero and without xorout."""
     return xz(data, _ONES) ^ _ONES
 
 
-def _of_heads(heads: U64, lengths: I64) -> int:
-    """What is left in the register of messages of these lengths that are zeros but for `heads`."""
+def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
+    """Return the XOR of the CRC registers of `heads`, each zero-padded to its message length."""
     longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
         words = np.bitwise_xor.reduce(columns, axis=1)
         words[0] ^= np.uint64(_ONES * (len(lengths) & 1))
         summed = words.tobytes().ljust(longest + _WORD, b"\0")
     else:
-        summed = _summed(columns, longest - lengths, longest + _WORD * len(columns)).tobytes()
+        summed = _xor_at_offsets(
+            columns, longest - lengths, longest + _WORD * len(columns)
+        ).tobytes()
     return _linear(summed[:longest]) ^ int.from_bytes(summed[longest : longest + _WORD], "little")
 
 
-def _summed(columns: U64, starts: I64, size: int) -> U8:
-    """So many zeros, and each head XORed into them from its start on, its first word inverted.
+def _xor_at_offsets(columns: U64, starts: I64, size: int) -> U8:
+    """XOR each head into a zeroed buffer at its start offset, with its first word inverted.
 
-    `columns` are the first words of all heads, the second ones, and so on.
+    `columns[i]` holds word `i` of every head.
     """
     counts = np.bincount(starts)
     places = counts.nonzero()[0]
@@ -82,7 +88,7 @@ def _summed(columns: U64, starts: I64, size: int) -> U8:
     order = np.argsort(starts.astype(np.uint16), kind="stable")
     xored = np.bitwise_xor.reduceat(columns.take(order, axis=1), np.cumsum(counts) - counts, axis=1)
     xored[0] ^= (-(counts & 1)).view(np.uint64)
-    # A word for each byte that one may begin at: those overlap.
+    # One word for each possible start byte; these words overlap in the result.
     words = np.zeros(size, "<u8")
     for number, column in enumerate(xored):
         words[_WORD * number :][places] ^= column
@@ -92,16 +98,19 @@ def _summed(columns: U64, starts: I64, size: int) -> U8:
     return summed
 
 
-def _of_tails(tails: ByteStrings) -> int:
-    """What is left in the register of the XOR of strings, aligned at their ends."""
+def _linear_crc_of_tails(tails: ByteStrings) -> int:
+    """Return the linear CRC of the XOR of the strings, aligned at their ends."""
     total = 0
     for index, least, most in by_length(tails):
         some = tails.take(index)
         if most is not None:
-            # Of each, `most` bytes are read: the first ones in their buffer have not so many.
+            # `most` bytes are read up to each string's end, which is impossible near the start of
+            # the buffer.
             starts = some.starts + some.lengths - most
             fits = slice(None) if int(starts.min()) >= 0 else starts >= 0
-            total ^= _of_ends(some.data, starts[fits], most - some.lengths[fits], least, most)
+            total ^= _linear_crc_of_suffixes(
+                some.data, starts[fits], most - some.lengths[fits], least, most
+            )
             if isinstance(fits, slice):
                 continue
             some = some.take(~fits)
@@ -110,8 +119,11 @@ def _of_tails(tails: ByteStrings) -> int:
     return total
 
 
-def _of_ends(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
-    """The same of the `most` bytes at each start but those `skipped`, which leave `least`."""
+def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
+    """Return the linear CRC of the XOR of the `most` bytes at each of `starts`.
+
+    The first `skipped[i]` bytes of row `i` count as zeros; at least `least` bytes remain.
+    """
     total, step = 0, _CACHED // most
     for first in range(0, len(starts), step):
         rows = gather(data, starts[first : first + step], most)
@@ -123,5 +135,5 @@ def _of_ends(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
 
 @lru_cache(32)
 def _suffix_masks(width: int, most: int) -> U8:
-    """Rows of `width` bytes: in row `i`, up to `most`, so many zeros, then all bits set."""
+    """Return masks of `width` bytes; row `i` (0 to `most`) has `i` zero bytes, then 0xFF bytes."""
     return ~prefix_masks(width)(np.arange(most + 1))

@@ -1,4 +1,4 @@
-"""Spans of time as people write them: `90s`, `30m`, `1h30m`, `1.5h`, `5min`, `2 days`."""
+"""Parse durations such as `90s`, `30m`, `1h30m`, `1.5h`, `5min` and `2 days`."""
 
 from __future__ import annotations
 
@@ -22,19 +22,23 @@ _PART = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*([A-Za-z]+)\s*", re.ASCII)
 
 
 def parse_duration(text: str) -> int:
-    """Read a span of time as whole seconds; raises UsageError."""
+    """Parse a duration into seconds, rounded down. Raises UsageError if it is invalid."""
     if (found := milliseconds_in(text)) is None:
         raise UsageError(
-            f"{text[:40]!a} is no span of time; write 30d, 36h, 90m or 1h30m (s, m, h, d, w)"
+            f"{text[:40]!a} is not a valid duration; write 30d, 36h, 90m or 1h30m (units: s, m, "
+            "h, d, w)"
         )
     return found // 1000
 
 
 def milliseconds_in(text: str) -> int | None:
-    """The milliseconds of a span; None for what is none. Longer units come first, each once."""
+    """Parse a duration into milliseconds, or return None if it is invalid.
+
+    Larger units must come first, and each unit may appear only once.
+    """
     text, at, total, least = text.strip(), 0, Decimal(0), float("inf")
     while part := _PART.match(text, at):
-        # Of a capital M, nobody knows whether it is minutes or months.
+        # A capital M is ambiguous: it could mean minutes or months.
         seconds = None if part[2] == "M" else _SECONDS.get(part[2].lower())
         if seconds is None or seconds >= least:
             return None

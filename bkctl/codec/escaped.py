@@ -1,4 +1,4 @@
-"""Bytes as text that anyone can type: escaped, or in hexadecimal."""
+"""Format bytes as printable text, either escaped or in hexadecimal."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ _ESCAPED = [
 
 
 def escaped(data: bytes) -> str:
-    """Printable ASCII: other bytes as \\n, \\r, \\t or \\xNN, a backslash as two."""
+    """Return `data` as printable ASCII, with \\n, \\r, \\t and \\xNN escapes and backslashes
+    doubled.
+    """
     return "".join([_ESCAPED[byte] for byte in data])
 
 
 def in_hex(strings: ByteStrings) -> ByteStrings:
-    """Many strings in hexadecimal, two digits a byte."""
+    """Convert every string to upper-case hexadecimal, two digits per byte."""
     import numpy as np
 
     from bkctl.codec.strings import ByteStrings

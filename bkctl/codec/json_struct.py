@@ -1,6 +1,6 @@
-"""JSON as structs: the fields of a struct say what its JSON has to hold.
+"""Convert between JSON and structs, validating the JSON against the struct's field types.
 
-A field that is a Hex has its bytes in hexadecimal, and they are bytes like any others in memory.
+A field of type Hex is a hexadecimal string in JSON and ordinary bytes in memory.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from bkctl.codec.stream import ByteStream, read_bytes
 from bkctl.errors import CorruptionError
 
 _T = TypeVar("_T")
-# What is wrong may be told with the value, however long that is.
+# An error message may quote the invalid value, which can be arbitrarily long.
 _MAX_WHY = 200
-# A document of so few bytes takes little memory, whatever it holds.
+# A document of at most this size needs little memory, whatever it contains.
 _SHORT_BYTES = 64 << 10
 
 
 class FieldError(ValueError):
-    """A field that is not what its struct says; msgspec's own was no ValueError in all versions."""
+    """A field that does not match its type. msgspec's own error is not always a ValueError."""
 
 
 class Written(type):
-    """Makes a type of values that JSON has in another form.
+    """The metaclass of types whose JSON form differs from their form in memory.
 
-    Its `read` makes one of what JSON has, and its `plain` is the type that they have in memory.
+    `read` converts the JSON value, and `plain` is the type of the value in memory.
     """
 
     plain: type
@@ -42,7 +42,7 @@ class Written(type):
 
 
 Count = Annotated[int, Meta(ge=0)]
-"""A whole number from 0 on; `json_text` gives none that does not fit 64 bits."""
+"""A non-negative integer. `json_text` never returns an integer that exceeds 64 bits."""
 
 if TYPE_CHECKING:
     Hex = bytes
@@ -55,12 +55,12 @@ else:
 
 
 def decode(data: bytes, wanted: type[_T], most: int = MAX_VALUES) -> _T:
-    """Read a document of at most `most` values; raises ValueError for what is not as `wanted`."""
+    """Parse JSON with at most `most` values as type `wanted`; raise ValueError if it is invalid."""
     return convert(loads(data, most), wanted)
 
 
 def convert(value: object, wanted: type[_T]) -> _T:
-    """Make a struct of what was read as JSON already; raises FieldError."""
+    """Convert already parsed JSON to the type `wanted`; raise FieldError if it does not match."""
     try:
         return msgspec.convert(value, wanted, dec_hook=_read)
     except msgspec.ValidationError as e:
@@ -68,7 +68,7 @@ def convert(value: object, wanted: type[_T]) -> _T:
 
 
 def encode(value: object) -> bytes:
-    """Give the document; `decode` reads it."""
+    """Serialize `value` as JSON that `decode` can read, with bytes in hexadecimal."""
     plain = msgspec.to_builtins(value, builtin_types=(bytes,))
     return json.dumps(plain, default=bytes.hex).encode()
 
@@ -81,18 +81,19 @@ def read_struct(
     needed: Collection[str] = (),
     shape: Callable[[Any], object] = lambda value: value,
 ) -> _T:
-    """Read an object that comes in pieces; lists of more than `list_bytes` are left empty.
+    """Parse a streamed JSON object into a struct; lists larger than `list_bytes` are left empty.
 
-    CorruptionError names `source`, and the field that is not as `wanted`. Those `needed` must be
-    there, whatever they are by default. `shape` gives a value the form that its struct has.
+    The fields in `needed` must be present even if they have a default. `shape` converts each raw
+    value to the form that the struct expects. Raises CorruptionError, naming `source` and the
+    invalid field.
     """
     size = stream.end - stream.position
     if size <= min(list_bytes, _SHORT_BYTES):
         data = stream.take(size)
-        whole = _read_at_once(data, wanted, needed, shape)
-        if whole is not None:
-            return whole
-        # What is wrong is told field by field.
+        parsed = _read_at_once(data, wanted, needed, shape)
+        if parsed is not None:
+            return parsed
+        # Parse again field by field, to report which field is invalid.
         stream = ByteStream(read_bytes(data), 0, size)
     any_type: Any = wanted
     fields = _fields(any_type)
@@ -104,27 +105,29 @@ def read_struct(
                 continue
             kind = fields[name].type
             if isinstance(value, RawList):
-                # One entry at a time takes memory.
+                # Convert one entry at a time to limit memory use.
                 entries = (convert([shape(each)], kind)[0] for each in value.values())
                 found[fields[name].name] = (*convert([], kind), *entries)
             else:
                 found[fields[name].name] = convert(shape(value), kind)
         for name in fields:
             if fields[name].name not in found and (fields[name].required or name in needed):
-                raise FieldError("it is missing")
+                raise FieldError("the field is missing")
     except FieldError as e:
         why = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
-        raise CorruptionError(f"{source}: field {name} is damaged ({why})") from None
+        raise CorruptionError(f"{source}: field {name} is corrupt ({why})") from None
     except ValueError as e:
         why = f" ({e})" if isinstance(e, TooMuchError) else ""
-        raise CorruptionError(f"{source}: no readable JSON{why}; the report is damaged") from None
+        raise CorruptionError(
+            f"{source}: not readable as JSON{why}; the report is corrupt"
+        ) from None
     return wanted(**found)
 
 
 def _read_at_once(
     data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
 ) -> _T | None:
-    """Read a short document whole, in a fifth of the time; None where anything is wrong."""
+    """Parse a short document in one pass, five times faster; return None if it is invalid."""
     try:
         document = loads(data)
         if not isinstance(document, dict) or not document.keys() >= set(needed):

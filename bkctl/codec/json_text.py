@@ -1,7 +1,7 @@
-"""Reads JSON that anyone may have written: never more of it, nor deeper, than what is read may be.
+"""Parse untrusted JSON with limits on its size, number of values and nesting depth.
 
-A few bytes of JSON make an object of a hundred in memory, so a limit of bytes alone is none. All
-that is wrong is a ValueError; a TooMuchError says which bound is passed.
+A few bytes of JSON can become an object of a hundred bytes in memory, so a byte limit alone is not
+enough. Every error is a ValueError; a TooMuchError says which limit was exceeded.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from bkctl.codec.stream import ByteStream
 
 MAX_ENTRIES = 1 << 21
-"""Of all lists of a document that are kept: more than a cluster has regions."""
+"""The limit on all retained list entries of a document; more than a cluster has Regions."""
 
 _MAX_SCALAR_BYTES = 1 << 20
 MAX_VALUES = 100_000
 _MAX_DEPTH = 64
 _MAX_MEMBERS = 1000
 _STRING = rb'"[^"\\]*(?:\\.[^"\\]*)*"'
-# An object with nothing but plain values in it, as entries of lists mostly are.
+# An object without nested objects or lists, which is what most list entries are.
 _FLAT = re.compile(rb'\{[^{}\[\]"]*(?:' + _STRING + rb'[^{}\[\]"]*)*\}', re.DOTALL)
 # A lone quote begins a string that has not ended yet.
 _TOKEN = re.compile(_STRING + rb'|[{}\[\],:"]', re.DOTALL)
@@ -30,32 +30,32 @@ _SPACE = b" \t\r\n"
 
 
 class TooMuchError(ValueError):
-    """More of something than a document may have."""
+    """A JSON document exceeds a limit on size, number of values or nesting depth."""
 
 
 def loads(data: bytes, most: int = MAX_VALUES) -> object:
-    """Read a document of at most `most` values, and as many keys."""
+    """Parse a JSON document that has at most `most` values and at most as many keys."""
     values = sum(map(data.count, (b",", b"[", b"{")))
     if values > most:
-        raise TooMuchError(f"it holds {values} values, more than the {most} it may")
+        raise TooMuchError(f"the JSON document has {values} values, more than the limit of {most}")
     try:
         value: object = _DECODER.decode(data.decode(json.detect_encoding(data), "surrogatepass"))
     except RecursionError:
-        raise TooMuchError("it is nested far too deeply") from None
+        raise TooMuchError("the JSON document is nested far too deeply") from None
     return value
 
 
-def _whole(digits: str) -> int | float:
-    """A whole number, or the nearest float to one that does not fit 64 bits: a number, no count."""
+def _parse_int(digits: str) -> int | float:
+    """Parse an integer; return a float if it exceeds 64 bits, so that integer fields reject it."""
     number = int(digits)
     return number if -(1 << 63) <= number < 1 << 64 else float(digits)
 
 
-_DECODER = json.JSONDecoder(parse_int=_whole)
+_DECODER = json.JSONDecoder(parse_int=_parse_int)
 
 
 class RawList:
-    """The values of a list as they are written, in one piece; none where it was passed over."""
+    """The unparsed entries of a JSON list, in one buffer; empty if the list was skipped."""
 
     def __init__(self) -> None:
         self._written = bytearray()
@@ -65,22 +65,22 @@ class RawList:
         return len(self._ends)
 
     def append(self, written: bytes) -> None:
-        """Keep one more."""
+        """Append one unparsed entry."""
         self._written += written
         self._ends.append(len(self._written))
 
     def clear(self) -> None:
-        """Keep none."""
+        """Remove all entries."""
         self._written.clear()
         del self._ends[:]
 
     @property
     def size(self) -> int:
-        """How many bytes are kept."""
+        """The total size of the entries in bytes."""
         return len(self._written)
 
     def values(self) -> Iterator[object]:
-        """Read one after the other."""
+        """Parse and yield the entries one at a time."""
         start = 0
         for end in self._ends:
             yield loads(bytes(self._written[start:end]))
@@ -88,10 +88,11 @@ class RawList:
 
 
 def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, object]]:
-    """Yield the members of the object that is all of `stream`, lists among them as RawList.
+    """Yield the (name, value) members of the JSON object in `stream`, with lists as RawList.
 
-    A list of more than `list_bytes` is passed over: it is given as an empty one. Raises ValueError
-    for what is no such object, or has more entries than MAX_ENTRIES in lists that are kept.
+    A list larger than `list_bytes` is skipped and yielded as empty. Raises ValueError if the stream
+    is not exactly one JSON object, or if the retained lists have more than MAX_ENTRIES entries in
+    total.
     """
     text, entries = _Text(stream), 0
     text.expect(b"{")
@@ -100,10 +101,10 @@ def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, obj
     else:
         for count in itertools.count(1):
             if count > _MAX_MEMBERS:
-                raise TooMuchError(f"it has more than {_MAX_MEMBERS} members")
+                raise TooMuchError(f"the JSON object has more than {_MAX_MEMBERS} members")
             key = loads(text.value())
             if not isinstance(key, str):
-                raise ValueError("a name is no text")
+                raise ValueError("a JSON member name is not a string")
             text.expect(b":")
             if text.next_byte() == b"[":
                 kept = _read_list(text, list_bytes, MAX_ENTRIES - entries)
@@ -114,7 +115,7 @@ def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, obj
             if text.expect(b",}") == b"}":
                 break
     if text.next_byte():
-        raise ValueError("something follows it")
+        raise ValueError("unexpected data follows the JSON object")
 
 
 def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
@@ -131,43 +132,45 @@ def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
         if is_kept:
             kept.append(written)
             if len(kept) > entries:
-                raise TooMuchError(f"its lists have more than {MAX_ENTRIES} entries")
+                raise TooMuchError(
+                    f"the JSON document's lists have more than {MAX_ENTRIES} entries"
+                )
         if text.expect(b",]") == b"]":
             return kept
 
 
 class _Text:
-    """What is left of a text, as much of it as is needed at a time."""
+    """A cursor over streamed JSON text that buffers only as much as it needs."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._data, self._at = b"", 0
 
     def next_byte(self) -> bytes:
-        """The next byte that is no space, which stays; empty at the end."""
+        """Return the next non-whitespace byte without consuming it, or b"" at the end."""
         while True:
             while self._at < len(self._data) and self._data[self._at] in _SPACE:
                 self._at += 1
-            if self._at < len(self._data) or not self._more():
+            if self._at < len(self._data) or not self._read_more():
                 return self._data[self._at : self._at + 1]
 
     def expect(self, wanted: bytes) -> bytes:
-        """The next byte that is no space, if it is one of those."""
+        """Consume and return the next non-whitespace byte, which must be one of `wanted`."""
         found = self.next_byte()
         if not found or found not in wanted:
-            raise ValueError(f"no {wanted.decode()!r} where one has to be")
+            raise ValueError(f"invalid JSON: expected one of the characters {wanted.decode()!r}")
         self._at += 1
         return found
 
     def value(self) -> bytes:
-        """The next value, or what stands where one has to be, as it is written."""
+        """Consume the next JSON value and return its text without parsing or validating it."""
         if not self.next_byte():
-            raise ValueError("it is cut short")
+            raise ValueError("the JSON document is truncated")
         flat = _FLAT.match(self._data, self._at)
         end = flat.end() if flat is not None else self._end_of_value()
         start, self._at = self._at, end
         if end - start > _MAX_SCALAR_BYTES:
-            raise TooMuchError(f"a value of {end - start} bytes")
+            raise TooMuchError(f"a JSON value of {end - start} bytes is too long")
         return self._data[start:end].rstrip(_SPACE)
 
     def _end_of_value(self) -> int:
@@ -176,26 +179,26 @@ class _Text:
             token = _TOKEN.search(self._data, at)
             if token is None or token.group() == b'"':
                 if len(self._data) - self._at > _MAX_SCALAR_BYTES:
-                    raise TooMuchError("a value that is too long")
-                begun, searched = self._at, at
-                if not self._more():
+                    raise TooMuchError("a JSON value is too long")
+                value_start, searched = self._at, at
+                if not self._read_more():
                     return len(self._data)
-                at = searched - begun + self._at
+                at = searched - value_start + self._at
                 continue
             at, found = token.end(), token.group()
             if found in (b"{", b"["):
                 depth += 1
                 if depth > _MAX_DEPTH:
-                    raise TooMuchError("it is nested far too deeply")
+                    raise TooMuchError("the JSON document is nested far too deeply")
             elif found in (b"}", b"]"):
                 depth -= 1
                 if depth <= 0:
                     return token.end() if depth == 0 else token.start()
             elif depth == 0:
-                # A comma or a colon ends a value; a string is one.
+                # A comma or a colon ends a value, and a string is a complete value.
                 return token.end() if found[:1] == b'"' else token.start()
 
-    def _more(self) -> bool:
+    def _read_more(self) -> bool:
         piece = bytes(self._stream.peek())
         if not piece:
             return False

@@ -1,14 +1,14 @@
-"""RocksDB's log of records: how MANIFESTs and write-ahead logs lie in their files.
+"""Read and write RocksDB's record log format, which MANIFEST and WAL files use.
 
-The file is made of blocks of 32 KiB; a record never passes the end of a block, but may be split:
+The file consists of 32 KiB blocks. A record that does not fit its block is split into fragments:
 
     | masked crc32c (4, LE) | length (2, LE) | type (1) | [log number (4, LE)] | payload |
-        crc over all behind the length; a block's last < 7 bytes are zeros
+        the crc covers everything after the length; a block's last < 7 bytes are zeros
     type 0 zero padding, 1 full, 2 first, 3 middle, 4 last
-         5 to 8 the same with the log's number: the file may have been another log before
-         9 how payloads are compressed   10, 11 (with number) and from 128 on: of no account here
+         5 to 8 the same with the log number, because the file may be a recycled log
+         9 the payloads' compression   10, 11 (with log number) and 128 and above: not needed here
 
-A MANIFEST has types 1 to 4 alone. Source: RocksDB's db/log_format.h, log_reader.cc, log_writer.cc.
+A MANIFEST uses only types 1 to 4. Source: RocksDB's db/log_format.h, log_reader.cc, log_writer.cc.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ _HEADER = struct.Struct("<IHB")
 HEADER_SIZE = _HEADER.size
 FULL, FIRST, MIDDLE, LAST, SET_COMPRESSION = 1, 2, 3, 4, 9
 _NUMBER_SIZE = 4
-# The types that have the log's number, and what they are without it.
+# The types that include the log number, mapped to the equivalent types without it.
 _NUMBERED = {5: FULL, 6: FIRST, 7: MIDDLE, 8: LAST, 11: 11}
 _MARKS = (SET_COMPRESSION, 10, 11)
 _IGNORABLE = 0x80
 _CHUNK = 32 * BLOCK_SIZE
-# What a log can begin with, and which of that are write batches: those begin with their sequence
-# number, of 56 bits.
+# The record types that can start a log, and those of them that are write batches. A write batch
+# starts with its 56-bit sequence number.
 _FIRST_TYPES, _BATCH_TYPES = (1, 2, 5, 6, 9, 10, 11), (1, 2, 5, 6)
 _SEQUENCE_SIZE, _MAX_SEQUENCE = 8, 1 << 56
-# By whether a part is its record's first, and its last.
+# The fragment type by (is the record's first fragment, is its last fragment).
 _KINDS = {(True, True): FULL, (True, False): FIRST, (False, False): MIDDLE, (False, True): LAST}
 
 
@@ -46,7 +46,7 @@ class TornTailError(CorruptionError):
 
 
 class BrokenLogError(Exception):
-    """No record can be read at `offset`; with `is_cut`, as the log ends there."""
+    """No record can be read at `offset`. `is_cut` is true if the log is truncated there."""
 
     def __init__(self, offset: int, what: str, *, is_cut: bool = False) -> None:
         super().__init__(what)
@@ -54,9 +54,9 @@ class BrokenLogError(Exception):
 
 
 class LogRecord(Struct, frozen=True):
-    """What a log holds: a whole record if `kind` is FULL, else a mark.
+    """A complete data record if `kind` is FULL, otherwise a control record.
 
-    All records up to `end` are whole.
+    All records up to the file offset `end` are complete.
     """
 
     kind: int
@@ -65,15 +65,15 @@ class LogRecord(Struct, frozen=True):
 
 
 def blocks_of(content: bytes) -> Iterator[bytes]:
-    """A log's content as blocks."""
+    """Split a log's content into blocks of BLOCK_SIZE bytes."""
     for start in range(0, len(content), BLOCK_SIZE):
         yield content[start : start + BLOCK_SIZE]
 
 
 def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[bytes]:
-    """The first `size` bytes of a log as blocks, few of which are in memory at a time.
+    """Yield the first `size` bytes of a log as blocks, holding only a few in memory at a time.
 
-    `read_at` reads so many bytes from an offset on.
+    `read_at(offset, length)` reads from the file.
     """
     for start in range(0, size, _CHUNK):
         chunk = read_at(start, min(_CHUNK, size - start))
@@ -83,10 +83,10 @@ def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[byt
 
 
 def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[LogRecord]:
-    """Yield what a log holds, every part of a record checked against its checksum.
+    """Yield a log's records, verifying the checksum of every fragment.
 
-    All `blocks` but the last have BLOCK_SIZE bytes. `number` is that of a write-ahead log. Raises
-    BrokenLogError.
+    Every block except the last must have BLOCK_SIZE bytes. `number` is the log number of a WAL, or
+    None for a MANIFEST. Raises BrokenLogError.
     """
     parts: list[bytes] = []
     begin = end = 0
@@ -106,7 +106,7 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
 
 
 def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, bytes, int]]:
-    """(type, payload, offset behind it) of each part of a record, up to where the log ends."""
+    """Yield (type, payload, end offset) for each record fragment until the log ends."""
     start, rest = 0, iter(blocks)
     for block in rest:
         pos = 0
@@ -114,7 +114,7 @@ def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, b
             try:
                 part = read_part(block, pos, number)
             except BrokenLogError as e:
-                # Space may be set aside for records that were never written.
+                # The file may have been preallocated for records that were never written.
                 is_space = len(block) - pos >= HEADER_SIZE and not block[pos:].strip(b"\0")
                 if is_space and not any(later.strip(b"\0") for later in rest):
                     return
@@ -128,13 +128,14 @@ def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, b
 
 
 def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, int] | None:
-    """(type, payload, position behind it) of the part of a record at `pos` of a block.
+    """Return (type, payload, end position) of the record fragment at `pos` in a block.
 
-    None for one of another log, whose file this was. Raises BrokenLogError.
+    Returns None for a stale fragment from the previous use of a recycled file. Raises
+    BrokenLogError.
     """
     begin = pos + HEADER_SIZE
     if begin > len(block):
-        raise BrokenLogError(pos, "a record's header is cut short", is_cut=True)
+        raise BrokenLogError(pos, "a record's header is truncated", is_cut=True)
     crc, length, kind = _HEADER.unpack_from(block, pos)
     if number is not None and kind in _NUMBERED:
         begin += _NUMBER_SIZE
@@ -143,7 +144,7 @@ def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, i
         kind = _NUMBERED[kind]
     end = begin + length
     if end > len(block):
-        what = "a record passes the end of its block, or the log's"
+        what = "a record extends past the end of its block or of the file"
         raise BrokenLogError(pos, what, is_cut=end <= BLOCK_SIZE)
     if masked_crc32c(block[pos + HEADER_SIZE - 1 : end]) != crc:
         raise BrokenLogError(pos, "checksum mismatch in a record")
@@ -156,10 +157,10 @@ def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, i
 def read_records(
     blocks: Iterable[bytes], path: Path, *, torn_tail_ok: bool = False
 ) -> Iterator[bytes]:
-    """Yield the records of a MANIFEST, as `read_log`.
+    """Yield the payloads of a MANIFEST's records, verifying their checksums.
 
-    Raises CorruptionError, TornTailError for a record that is cut off at the end of the file unless
-    `torn_tail_ok` (RocksDB would drop such a record silently).
+    Raises CorruptionError for an invalid record. A record that is truncated at the end of the file
+    raises TornTailError, unless `torn_tail_ok` is true; RocksDB would drop it silently.
     """
     try:
         for record in read_log(blocks):
@@ -170,14 +171,14 @@ def read_records(
         if torn_tail_ok:
             return
         raise TornTailError(
-            f"{path}: ends in the middle of a record at offset {e.offset}: the file was cut short, "
-            "or the machine lost power while it was written; --recovery point-in-time drops what "
-            "is cut, as TiKV would"
+            f"{path}: ends in the middle of a record at offset {e.offset}: the file was "
+            "truncated, or the machine lost power while writing it; use --recovery point-in-time "
+            "to drop the incomplete record, as TiKV would"
         ) from None
 
 
 class Beginning(Enum):
-    """What a log's first bytes show."""
+    """The kind of content at the start of a log file."""
 
     EMPTY = "no record"
     WHOLE = "a whole record"
@@ -186,13 +187,13 @@ class Beginning(Enum):
 
 
 def beginning(head: bytes) -> Beginning:
-    """What a log of these bytes, or of whose first block these are, begins with.
+    """Classify the first record of a log, given its first block or its entire content.
 
-    What was decrypted with another key may be no log at all; and of a record that is cut off, no
-    checksum tells.
+    Data that was decrypted with the wrong key may not be a log at all, and a truncated record
+    cannot be verified by its checksum.
     """
     if not any(head[:HEADER_SIZE]):
-        return Beginning.EMPTY  # or space set aside for records that were never written
+        return Beginning.EMPTY  # or preallocated space that was never written
     if len(head) < HEADER_SIZE:
         return Beginning.CUT
     length, kind = int.from_bytes(head[4:6], "little"), head[6]
@@ -204,12 +205,12 @@ def beginning(head: bytes) -> Beginning:
         sequence = int.from_bytes(head[payload : payload + _SEQUENCE_SIZE], "little")
         is_batch = kind in _BATCH_TYPES and sequence < _MAX_SEQUENCE
         return Beginning.CUT if is_batch else Beginning.DAMAGED
-    is_whole = masked_crc32c(head[6:size]) == int.from_bytes(head[:4], "little")
-    return Beginning.WHOLE if is_whole else Beginning.DAMAGED
+    is_valid = masked_crc32c(head[6:size]) == int.from_bytes(head[:4], "little")
+    return Beginning.WHOLE if is_valid else Beginning.DAMAGED
 
 
 def write_records(records: Iterable[bytes]) -> Iterator[bytes]:
-    """The records as a log of blocks, split where they pass the end of one."""
+    """Encode records in the log format, splitting them at block boundaries, and yield the bytes."""
     left = BLOCK_SIZE
     for record in records:
         pos, is_first = 0, True

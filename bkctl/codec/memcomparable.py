@@ -1,4 +1,4 @@
-"""Memcomparable keys: encoded so that comparing bytes compares keys, whatever follows.
+"""Encode and decode memcomparable keys, whose byte order is key order even with a suffix.
 
     groups of 8 bytes, the last one padded with zeros | after each: 0xFF - (number of padding bytes)
 
@@ -17,7 +17,7 @@ _ZEROS = [bytes(length) for length in range(_GROUP + 1)]
 
 
 def encode(raw_key: bytes) -> bytes:
-    """The memcomparable form of a raw key: 9 bytes for each 8 begun."""
+    """Return the memcomparable encoding of a raw key, which takes 9 bytes per group of 8."""
     out = bytearray()
     for start in range(0, len(raw_key) + 1, _GROUP):
         group = raw_key[start : start + _GROUP]
@@ -29,12 +29,12 @@ def encode(raw_key: bytes) -> bytes:
 
 
 def decode(encoded_key: bytes) -> bytes:
-    """The raw key of exactly one whole encoding.
+    """Decode exactly one complete memcomparable key and return the raw key.
 
-    Raises CorruptionError for a cut group, a marker below 0xF7, padding that is not zero, and
-    for bytes behind the last group.
+    Raises CorruptionError for a truncated group, a marker below 0xF7, non-zero padding, or bytes
+    after the last group.
     """
-    # Whole encodings without a loop: maps have millions of them.
+    # Decode valid keys without a Python loop, because Region maps have millions of them.
     markers = encoded_key[_GROUP::_ENCODED_GROUP]
     padding = _PADDINGS.get(markers) or _padding(markers)
     if padding and len(encoded_key) == len(markers) * _ENCODED_GROUP:
@@ -43,14 +43,14 @@ def decode(encoded_key: bytes) -> bytes:
         if raw.endswith(_ZEROS[padding]):
             del raw[-padding:]
             return bytes(raw)
-    raise _what_is_wrong(encoded_key)
+    raise _diagnose(encoded_key)
 
 
 def _padding(markers: bytes) -> int:
-    """The bytes of padding that the markers of a whole encoding tell; 0 if they are of none."""
+    """Return the number of padding bytes that the markers indicate, or 0 if they are invalid."""
     padding = _MARKER - markers[-1] if markers else 0
-    is_whole = markers.count(_MARKER) == len(markers) - 1 and padding <= _GROUP
-    return padding if is_whole else 0
+    is_valid = markers.count(_MARKER) == len(markers) - 1 and padding <= _GROUP
+    return padding if is_valid else 0
 
 
 _PADDINGS = {
@@ -58,26 +58,26 @@ _PADDINGS = {
     for groups in range(16)
     for padding in range(1, _GROUP + 1)
 }
-"""What `_padding` says of keys that are not very long."""
+"""The precomputed results of `_padding` for keys of up to 16 groups."""
 
 
-def _what_is_wrong(encoded_key: bytes) -> CorruptionError:
-    """What the first thing is that keeps a key from being one whole encoding."""
+def _diagnose(encoded_key: bytes) -> CorruptionError:
+    """Return an error that describes the first defect in an invalid memcomparable key."""
     end = len(encoded_key)
     for start in range(0, end, _ENCODED_GROUP):
         group = encoded_key[start : start + _ENCODED_GROUP]
         if len(group) < _ENCODED_GROUP:
-            return _bad(encoded_key, "a cut group")
+            return _invalid_key_error(encoded_key, "a group is truncated")
         padding = _MARKER - group[_GROUP]
         if padding == 0:
             continue
         if padding > _GROUP:
-            return _bad(encoded_key, "a bad marker")
+            return _invalid_key_error(encoded_key, "a group has an invalid marker")
         if any(group[_GROUP - padding : _GROUP]):
-            return _bad(encoded_key, "padding that is not zero")
-        return _bad(encoded_key, "bytes behind its end")
-    return _bad(encoded_key, "no last group")
+            return _invalid_key_error(encoded_key, "the padding is not zero")
+        return _invalid_key_error(encoded_key, "there are bytes after the last group")
+    return _invalid_key_error(encoded_key, "the last group is missing")
 
 
-def _bad(encoded_key: bytes, what: str) -> CorruptionError:
-    return CorruptionError(f"{encoded_key.hex().upper()} is no memcomparable key: {what}")
+def _invalid_key_error(encoded_key: bytes, what: str) -> CorruptionError:
+    return CorruptionError(f"{encoded_key.hex().upper()} is not a memcomparable key: {what}")

@@ -1,4 +1,4 @@
-"""Text of small files as editors save it: in UTF-8 or UTF-16, with a byte order mark or without."""
+"""Decode small text files as editors save them: UTF-8, or UTF-16 with a byte order mark."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ _MARKS = (
 
 
 def decode_text(data: bytes) -> str:
-    """The text, without its mark, its lines ending in newlines; UnicodeDecodeError for another."""
+    """Decode UTF-8 or UTF-16 text, removing the byte order mark and normalizing line endings.
+
+    Raises UnicodeDecodeError for any other encoding.
+    """
     encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
     text = data.decode(encoding).removeprefix("\ufeff").replace("\r\n", "\n")
     return text if "\n" in text else text.replace("\r", "\n")

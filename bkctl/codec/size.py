@@ -1,4 +1,4 @@
-"""Sizes as people write them: `50MiB`, `50M`, `5MB`, `1024`."""
+"""Parse sizes such as `50MiB`, `50M`, `5MB` and `1024`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from decimal import Decimal
 
 from bkctl.errors import UsageError
 
-# As the system's own tools have it: of all, only MB and the like are powers of 1000.
+# As in the system's own tools, only KB, MB, GB and TB are powers of 1000.
 _UNITS = {"": 1, "B": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("KMGT", 1)
@@ -23,5 +23,5 @@ def parse_size(text: str) -> int:
     match = re.fullmatch(r"\s*([0-9]{1,18}(?:\.[0-9]{1,9})?)\s*([A-Za-z]*)\s*", text, re.ASCII)
     factor = _UNITS.get(match[2].upper()) if match else None
     if match is None or factor is None:
-        raise UsageError(f"{text[:40]!a} is no size; write bytes as 1048576, 50MiB or 5MB")
+        raise UsageError(f"{text[:40]!a} is not a valid size; write bytes as 1048576, 50MiB or 5MB")
     return int(Decimal(match[1]) * factor)

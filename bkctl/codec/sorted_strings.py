@@ -1,7 +1,7 @@
-"""Byte strings in the order of their bytes: what neighbours share, and where others belong.
+"""Sort and search batches of byte strings, and find the common prefixes of neighbours.
 
-Strings of several lengths are compared with zeros behind the shorter ones. Those that are equal
-then may still differ, by their lengths: the shorter one comes first.
+Strings of different lengths are padded with zeros for comparison. If they then compare equal, the
+shorter one sorts first.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from bkctl.codec.strings import I64, U8, ByteStrings, Mask, as_scalars, folded, 
 
 
 def first_differences(rows: U8, others: U8) -> I64:
-    """Where each row first differs from the other one of its number: its width if nowhere."""
+    """Return the first index at which each row differs from its row in `others`, or the width."""
     count, width = rows.shape
     if not width:
         return np.zeros(count, np.int64)
@@ -26,7 +26,10 @@ def first_differences(rows: U8, others: U8) -> I64:
 
 
 def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
-    """What `ByteStrings.common` is of some strings, which are also given as padded rows."""
+    """Return each string's common prefix length with its predecessor (`ByteStrings.common`).
+
+    `rows` must hold the same strings, padded with zeros.
+    """
     common = np.zeros(len(strings), np.int64)
     common[1:] = first_differences(rows[1:], rows[:-1])
     if strings.width is None:
@@ -35,9 +38,9 @@ def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
 
 
 def stable_order(rows: U8) -> I64:
-    """The numbers of rows, one at least, in the order of their bytes; equal ones keep theirs.
+    """Return the indices that stably sort one or more rows in byte order.
 
-    Stretches that are in order already are merged. What all rows begin with is not looked at.
+    Runs that are already sorted are merged, and the prefix that all rows share is skipped.
     """
     varies = folded(np.bitwise_or, rows) != folded(np.bitwise_and, rows)
     if not varies.any():
@@ -46,26 +49,26 @@ def stable_order(rows: U8) -> I64:
 
 
 def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
-    """Where each sought one belongs, before those equal to it, and whether there are such.
+    """Return the leftmost insertion index of each of `sought` in `strings`, and whether it occurs.
 
-    Both are in order, and neither is without strings.
+    Both batches must be sorted and non-empty.
     """
     ends = strings[0], strings[len(strings) - 1], sought[0], sought[len(sought) - 1]
-    # What all begin with is not looked at; a byte is left of each, even where they are in no order.
+    # Skip the shared prefix, but keep at least one byte of each string even if they are unsorted.
     shortest = min(each.width or int(each.lengths.min()) for each in (strings, sought))
     skipped = min(shared_bytes(min(ends), max(ends)), shortest - 1)
     if skipped < 0:
         at, unsure = np.zeros(len(sought), np.int64), np.arange(len(sought))
-        is_there = np.zeros(len(sought), np.bool_)
+        is_found = np.zeros(len(sought), np.bool_)
     else:
         at = (
             strings.trimmed(skipped, 0).scalars().searchsorted(sought.trimmed(skipped, 0).scalars())
         )
         found = strings.take(np.minimum(at, len(strings) - 1))
-        is_there = found.scalars() == sought.scalars()
-        unsure = np.flatnonzero(is_there & (found.lengths != sought.lengths))
+        is_found = found.scalars() == sought.scalars()
+        unsure = np.flatnonzero(is_found & (found.lengths != sought.lengths))
     for number in unsure.tolist():
         string = sought[number]
         place = at[number] = bisect_left(strings, string, int(at[number]))
-        is_there[number] = place < len(strings) and strings[place] == string
-    return at, is_there
+        is_found[number] = place < len(strings) and strings[place] == string
+    return at, is_found

@@ -1,7 +1,8 @@
-"""Blocks of a file as it has them, kept beside the records that were read out of them.
+"""Track the encoded SST data blocks from which a batch of records was read.
 
-Whoever writes all records of such a block again, and nothing between them, can take it over. So
-what is known here follows the records wherever they go: into slices, among others, or nowhere.
+A writer that outputs all records of a block, with no others between them, can copy the block
+without re-encoding it. The block positions are therefore updated whenever the records are sliced,
+filtered or merged.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ _I64 = npt.NDArray[np.int64]
 
 
 class StoredBlock(Struct, frozen=True, gc=False):
-    """A data block with its compression type, and its crc32c, as files of format 2 to 5 have it.
+    """An encoded data block with its compression type and crc32c, in SST format 2 to 5.
 
-    It lies at `[start, stop)` of a `buffer`, mostly with those around it. `codec` is the
-    compression that its file was made with, by RocksDB's name for it. The block may be uncompressed
-    for all that: where the codec was of no use.
+    It occupies `[start, stop)` of `buffer`, which it usually shares with adjacent blocks. `codec`
+    is RocksDB's name for the file's compression. The block itself may still be uncompressed if
+    compression did not make it smaller.
     """
 
     codec: str
@@ -30,16 +31,17 @@ class StoredBlock(Struct, frozen=True, gc=False):
 
     @property
     def view(self) -> memoryview:
-        """Its bytes."""
+        """The block's bytes, without copying."""
         return self.buffer[self.start : self.stop]
 
 
 class StoredBlocks(Struct, frozen=True):
-    """Blocks in the order of their records, which are rows of a column.
+    """The stored blocks of a record batch, in the order of their records.
 
-    Block `i` has `counts[i]` records, from row `firsts[i]` on. The first block may begin before the
-    column does (its row is below 0 then), the last one go on behind it: a column is cut anywhere.
-    A block that lacks, or has others among, any of the rows that are inside is not here.
+    Block `i` has `counts[i]` records, starting at row `firsts[i]`. A batch can be cut anywhere, so
+    the first block may start before the batch (at a negative row) and the last may end after it. A
+    block is omitted if any of its rows within the batch was removed, or if other rows were inserted
+    among them.
     """
 
     blocks: Sequence[StoredBlock]
@@ -47,7 +49,7 @@ class StoredBlocks(Struct, frozen=True):
     counts: _I64
 
     def slice(self, start: int, stop: int) -> StoredBlocks | None:
-        """Those with records in rows `[start, stop)`, as rows of a column of these."""
+        """Return the blocks that overlap rows `[start, stop)`, renumbered from `start`, or None."""
         first = int(np.searchsorted(self.firsts + self.counts, start, side="right"))
         last = int(np.searchsorted(self.firsts, stop))
         if first >= last:
@@ -56,28 +58,33 @@ class StoredBlocks(Struct, frozen=True):
         return StoredBlocks(self.blocks[first:last], firsts, self.counts[first:last])
 
     def thinned(self, index: _I64, total: int) -> StoredBlocks | None:
-        """Those left whole where only the rows at ascending positions of `total` ones stay."""
+        """Return the blocks that stay intact if only the rows at ascending `index` are kept.
+
+        `total` is the number of rows before filtering. Returns None if no block stays intact.
+        """
         inside: _I64 = np.maximum(self.firsts, 0)
         ends = np.minimum(self.firsts + self.counts, total)
         firsts: _I64 = np.searchsorted(index, inside)
-        is_whole = np.searchsorted(index, ends) - firsts == ends - inside
-        return self._those(is_whole, firsts - (inside - self.firsts))
+        is_intact = np.searchsorted(index, ends) - firsts == ends - inside
+        return self._select(is_intact, firsts - (inside - self.firsts))
 
     def spread(self, places: _I64) -> StoredBlocks | None:
-        """Those left whole where others come among the rows: row `i` gets to `places[i]`.
+        """Return the blocks that stay contiguous when row `i` moves to `places[i]` in a merge.
 
-        Of one that is cut, nobody knows whether others come next to what is here: it is left out.
-        Blocks may change places, too, where the rows were those of several runs.
+        A block that extends outside the batch is omitted, because other rows might be inserted next
+        to its part. Blocks may be reordered if the rows came from several sorted runs.
         """
         ends = self.firsts + self.counts
-        is_whole = (self.firsts >= 0) & (ends <= len(places))
-        firsts = places[np.where(is_whole, self.firsts, 0)]
-        lasts = places[np.where(is_whole, ends - 1, 0)]
-        spread = self._those(is_whole & (lasts - firsts == self.counts - 1), firsts)
+        is_inside = (self.firsts >= 0) & (ends <= len(places))
+        firsts = places[np.where(is_inside, self.firsts, 0)]
+        lasts = places[np.where(is_inside, ends - 1, 0)]
+        spread = self._select(is_inside & (lasts - firsts == self.counts - 1), firsts)
         return None if spread is None else _in_order(spread.blocks, spread.firsts, spread.counts)
 
-    def _those(self, chosen: npt.NDArray[np.bool_], firsts: _I64) -> StoredBlocks | None:
-        """The chosen ones, which begin at other rows now."""
+    def _select(self, chosen: npt.NDArray[np.bool_], firsts: _I64) -> StoredBlocks | None:
+        """Return the `chosen` blocks with the new first rows `firsts`, or None
+        if there are none.
+        """
         if chosen.all():
             return StoredBlocks(self.blocks, firsts, self.counts)
         index = np.flatnonzero(chosen)
@@ -88,17 +95,17 @@ class StoredBlocks(Struct, frozen=True):
 
 
 def together(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
-    """The blocks of one column, given in parts, in their order."""
-    there = [part for part in parts if part is not None]
-    if len(there) < 2:
-        return there[0] if there else None
-    firsts = np.concatenate([part.firsts for part in there])
-    counts = np.concatenate([part.counts for part in there])
-    return _in_order([block for part in there for block in part.blocks], firsts, counts)
+    """Combine several block lists of the same batch in row order; return None if all are None."""
+    present = [part for part in parts if part is not None]
+    if len(present) < 2:
+        return present[0] if present else None
+    firsts = np.concatenate([part.firsts for part in present])
+    counts = np.concatenate([part.counts for part in present])
+    return _in_order([block for part in present for block in part.blocks], firsts, counts)
 
 
 def _in_order(blocks: Sequence[StoredBlock], firsts: _I64, counts: _I64) -> StoredBlocks:
-    """The blocks in the order of their records."""
+    """Return the blocks sorted by their first row."""
     if (firsts[1:] > firsts[:-1]).all():
         return StoredBlocks(blocks, firsts, counts)
     order = np.argsort(firsts)

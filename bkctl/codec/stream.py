@@ -1,4 +1,4 @@
-"""Bytes read from a beginning to an end, a piece at a time, from what can be read anywhere."""
+"""Read a random-access source sequentially, one chunk at a time."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ CHUNK = 1 << 20
 _MAX_VARINT = 10
 
 ReadAt = Callable[[int, int], bytes]
-"""Reads `length` bytes at `offset`; fewer only at the end."""
+"""A function `(offset, length)` that returns `length` bytes, or fewer at the end of the data."""
 
 
 def read_bytes(data: bytes) -> ReadAt:
-    """What reads from bytes that are at hand."""
+    """Return a ReadAt function that reads from bytes in memory."""
     return lambda offset, length: data[offset : offset + length]
 
 
 class ByteStream:
-    """The bytes `[start, end)`; no more than a piece of them, or what is asked for, is in memory.
+    """A sequential reader of the bytes `[start, end)` that buffers one chunk or one request.
 
-    `told` is given each piece as it is read, in order.
+    `on_chunk` is called with each chunk as it is read, in order.
     """
 
     def __init__(
@@ -30,12 +30,12 @@ class ByteStream:
         read_at: ReadAt,
         start: int,
         end: int,
-        told: Callable[[bytes], object] = lambda piece: None,
+        on_chunk: Callable[[bytes], object] = lambda piece: None,
         piece_size: int = CHUNK,
     ) -> None:
-        self._read_at, self._told, self._piece_size = read_at, told, piece_size
+        self._read_at, self._on_chunk, self._piece_size = read_at, on_chunk, piece_size
         self._piece, self._at = b"", 0
-        # The offset behind the piece.
+        # The offset just after the buffered chunk.
         self._read, self.end = start, end
 
     @property
@@ -44,49 +44,49 @@ class ByteStream:
         return self._read - len(self._piece) + self._at
 
     def peek(self) -> memoryview:
-        """What is at hand of the bytes that follow; nothing only at the end."""
+        """Return the buffered bytes without consuming them; empty only at the end of the stream."""
         if self._at == len(self._piece):
             self._fetch(0)
         return memoryview(self._piece)[self._at :]
 
     def take(self, count: int) -> bytes:
-        """The next `count` bytes; CorruptionError where there are not so many."""
+        """Consume and return the next `count` bytes; raise CorruptionError if fewer remain."""
         if len(self._piece) - self._at < count:
             if self.end - self.position < count:
-                raise CorruptionError("it is cut short")
+                raise CorruptionError("the data is truncated")
             self._fetch(count)
         start, self._at = self._at, self._at + count
         return self._piece[start : self._at]
 
     def skip(self, count: int) -> None:
-        """Pass over the next `count` bytes; CorruptionError where there are not so many."""
+        """Skip the next `count` bytes; raise CorruptionError if fewer remain."""
         if self.end - self.position < count:
-            raise CorruptionError("it is cut short")
+            raise CorruptionError("the data is truncated")
         while count:
             step = min(count, len(self.peek()))
             self._at += step
             count -= step
 
     def varint(self) -> int:
-        """The next varint; CorruptionError where it is cut, or longer than 64 bits."""
+        """Read the next varint; raise CorruptionError if it is truncated or exceeds 64 bits."""
         if len(self._piece) - self._at < _MAX_VARINT:
             self._fetch(_MAX_VARINT)
         number, self._at = decode_uvarint(self._piece, self._at)
         return number
 
     def read_on(self) -> None:
-        """Read what is left, for who is told of it."""
+        """Read the rest of the stream, so that `on_chunk` receives all of it."""
         self.skip(self.end - self.position)
 
     def _fetch(self, count: int) -> None:
-        """Have `count` bytes at hand, if there are so many, and some if there are any."""
+        """Read another chunk, large enough to buffer `count` bytes if that many remain."""
         kept = self._piece[self._at :]
         wanted = min(max(count - len(kept), self._piece_size), self.end - self._read)
         if wanted <= 0 and self._at == 0:
             return
         piece = self._read_at(self._read, wanted) if wanted > 0 else b""
         if len(piece) < wanted:
-            raise CorruptionError("it is cut short")
-        self._told(piece)
+            raise CorruptionError("the data is truncated")
+        self._on_chunk(piece)
         self._read += len(piece)
         self._piece, self._at = kept + piece, 0

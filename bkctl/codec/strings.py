@@ -1,8 +1,8 @@
-"""Many byte strings in one buffer, looked at all at once: a column of keys or of values.
+"""Process batches of byte strings, such as keys or values, in one NumPy buffer.
 
-Nothing here runs once per string in Python. A string of known length is read as an element of a
-view in which elements overlap (one begins at every byte), so that gathering strings is one
-indexing operation.
+The operations are vectorized to avoid running Python code per string. A string of known length is
+read as an element of a view whose elements overlap (one starts at every byte), so gathering many
+strings takes one indexing operation.
 """
 
 from __future__ import annotations
@@ -28,36 +28,36 @@ _Number = TypeVar("_Number", bound=np.generic)
 _FEW = 1 << 16
 _FEW_ROWS = 64
 _NARROW = 256
-# So many bytes between two strings are copied with them.
+# A gap of up to this many bytes between two strings is copied along with them.
 _GAP = 64
-# Who reads some bytes past a string's end need not copy all strings to make room for that.
+# Padding at the end of a buffer, so that reading slightly past a string's end needs no copy.
 SLACK = np.zeros(64, np.uint8)
-# To copy so many bytes takes as long as to handle a string by itself.
+# Copying this many bytes takes as long as handling one string individually.
 _FAR = 4096
 _CACHED = 256 << 10
-# Strings of about one length are handled together: from one of these lengths up to the next.
+# Strings of similar length are handled together, in groups that start at these lengths.
 _STEPS = (0, 1, 2, 4, 8, 16, 32, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1280, 1536)
 _STEP_OF = np.repeat(np.arange(len(_STEPS), dtype=np.uint8), np.diff((*_STEPS, _STEPS[-1] + 1)))
-# So few are done one by one in less time than that takes.
+# Up to this many strings are faster to handle individually than as a group.
 _HANDFUL = 16
 
 
 def gather(data: U8, offsets: I64, size: int) -> U8:
-    """The `size` bytes at each offset, as the rows of a new matrix.
+    """Return a new matrix whose rows are the `size` bytes at each offset of `data`.
 
-    Offsets must not be negative; IndexError where bytes would lie past the end of `data`.
+    Offsets must not be negative. Raises IndexError if a row would extend past the end of `data`.
     """
     if size == 0 or not len(offsets):
         return np.empty((len(offsets), size), np.uint8)
     if len(data) < size:
-        raise IndexError(f"{size} bytes asked of a buffer of {len(data)}")
+        raise IndexError(f"cannot read {size} bytes from a buffer of {len(data)} bytes")
     every = np.ndarray((len(data) - size + 1,), f"V{size}", data, 0, (1,))
     return np.asarray(every[offsets].view(np.uint8)).reshape(len(offsets), size)
 
 
 @lru_cache(16)
 def prefix_masks(width: int) -> Callable[[npt.NDArray[Any]], U8]:
-    """What gives, for some counts, rows of `width` bytes: so many with all bits set, then zeros."""
+    """Return a function that maps counts to masks of `width` bytes: `count` 0xFF, then zeros."""
     keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
     if width > _NARROW:
         return lambda counts: gather(keep, width - counts, width)
@@ -66,9 +66,9 @@ def prefix_masks(width: int) -> Callable[[npt.NDArray[Any]], U8]:
 
 
 def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.integer[Any]], I64]:
-    """The different numbers, none below zero, in order, and how often each is there."""
+    """Return the sorted distinct values of non-negative `numbers`, and the count of each."""
     if int(numbers.max(initial=0)) < _FEW:
-        # Faster than `unique` by far, but takes memory for each number that there could be.
+        # Much faster than `unique`, but needs memory for every possible value.
         counts = np.bincount(numbers)
         found = counts.nonzero()[0]
         return found, counts[found]
@@ -76,21 +76,22 @@ def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.inte
 
 
 def folded(operation: np.ufunc, rows: U8) -> U8:
-    """All rows, at least one, as one: byte for byte by XOR, OR or AND.
+    """Reduce one or more rows to a single row with a bytewise XOR, OR or AND.
 
-    Many rows are taken for one long one: numpy is quick along a row, and slow from one to the next.
+    Groups of rows are treated as one long row, because NumPy is fast along a row and slow across
+    rows.
     """
     count, width = rows.shape
-    whole = count - count % _FEW_ROWS
-    if whole > _FEW_ROWS and width:
-        few = operation.reduce(rows[:whole].reshape(-1, _FEW_ROWS * width), axis=0)
-        rows = np.concatenate((few.reshape(_FEW_ROWS, width), rows[whole:]))
+    grouped = count - count % _FEW_ROWS
+    if grouped > _FEW_ROWS and width:
+        few = operation.reduce(rows[:grouped].reshape(-1, _FEW_ROWS * width), axis=0)
+        rows = np.concatenate((few.reshape(_FEW_ROWS, width), rows[grouped:]))
     one: U8 = operation.reduce(rows, axis=0)
     return one
 
 
 def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
-    """The columns of a matrix as rows of a new one; each line of the cache is fetched once."""
+    """Return a transposed copy of a matrix, built in blocks so each cache line is fetched once."""
     columns = np.empty(matrix.shape[::-1], matrix.dtype)
     step = _CACHED // max(1, matrix.strides[0]) + 1
     for first in range(0, len(matrix), step):
@@ -99,14 +100,17 @@ def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
 
 
 class ByteStrings:
-    """Byte strings; string `i` is `data[starts[i] : starts[i] + lengths[i]]`.
+    """A batch of byte strings; string `i` is `data[starts[i] : starts[i] + lengths[i]]`.
 
-    `width` is the length that all of them have, or None. They may lie in any order in `data`,
-    and overlap. `common`, where it is known, tells how many bytes each has in common with the one
-    before it, at their beginnings (or more, where that is all of the shorter one); that of the
-    first means nothing. `stride` is how far apart they begin, where that is known to be the same
-    for all of them. `blocks` are set where they are the values of records that go with the very
-    keys they were read with: the stored blocks that these records make up.
+    The strings may overlap and be in any order in `data`. These attributes are None if they are
+    unknown or do not apply:
+
+      width    the length that all strings have
+      common   each string's common prefix length with its predecessor; it may be larger if the
+               shorter string is a prefix of the other, and the first entry is meaningless
+      stride   the constant distance between the starts of consecutive strings
+      blocks   for record values that are still paired with the keys they were read with, the
+               stored blocks that contain these records
     """
 
     __slots__ = ("blocks", "common", "data", "lengths", "starts", "stride", "width")
@@ -120,31 +124,31 @@ class ByteStrings:
         common: I64 | None = None,
         stride: int | None = None,
     ) -> None:
-        """`width` saves looking whether all lengths are equal."""
+        """Pass `width`, if it is known, to skip checking whether all lengths are equal."""
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
         self.blocks: StoredBlocks | None = None
-        self.width = _width_of(lengths) if width is None else width
+        self.width = _uniform_width(lengths) if width is None else width
 
     @classmethod
     def of(cls, strings: Sequence[bytes]) -> ByteStrings:
-        """The same strings as objects of their own."""
+        """Build a batch by copying a sequence of bytes objects into one buffer."""
         lengths = np.fromiter(map(len, strings), np.int64, len(strings))
         ends = np.cumsum(lengths)
         return cls(np.frombuffer(b"".join(strings), np.uint8), ends - lengths, lengths)
 
     @classmethod
     def of_rows(cls, rows: U8, lengths: I64) -> ByteStrings:
-        """The first bytes of each row of a matrix, which is in one piece."""
+        """Build a batch from the first `lengths[i]` bytes of each row of a contiguous matrix."""
         count, stride = rows.shape
         return cls(rows.reshape(-1), np.arange(count) * stride, lengths, stride=stride)
 
     @classmethod
     def joined(cls, pieces: Sequence[ByteStrings]) -> ByteStrings:
-        """All strings of all pieces (each not empty), over one buffer.
+        """Concatenate non-empty batches into one batch with a single buffer.
 
-        Where they are in several, it has the stretches that they span. What they have in common
-        with those before them stays known.
+        If the batches use different buffers, the byte ranges that they span are copied. Common
+        prefix lengths are preserved.
         """
         if len(pieces) == 1:
             return pieces[0]
@@ -168,7 +172,7 @@ class ByteStrings:
         return self.data[start : start + int(self.lengths[index])].tobytes()
 
     def slice(self, start: int, stop: int) -> ByteStrings:
-        """Strings `[start, stop)`, in the same buffer."""
+        """Return the strings `[start, stop)`, sharing this batch's buffer."""
         common = None if self.common is None else self.common[start:stop]
         starts, lengths = self.starts[start:stop], self.lengths[start:stop]
         sliced = ByteStrings(self.data, starts, lengths, self.width, common, self.stride)
@@ -177,46 +181,47 @@ class ByteStrings:
         return sliced
 
     def take(self, index: I64 | Mask | builtins.slice) -> ByteStrings:
-        """Those at the given positions, in the same buffer."""
+        """Return the strings at the positions in `index`, sharing this batch's buffer."""
         return ByteStrings(self.data, self.starts[index], self.lengths[index], self.width)
 
     def thinned(self, index: I64) -> ByteStrings:
-        """Those at the given ascending positions.
+        """Return the strings at the ascending positions in `index`, preserving `common` and
+        `blocks`.
 
-        What they have in common with those before them stays known, for which strings must be in
-        the order of their bytes; and so do `blocks`.
+        The common prefix lengths are correct only if the strings are sorted.
         """
         taken = self.take(index)
         if self.blocks is not None:
             taken.blocks = self.blocks.thinned(index, len(self))
         if self.common is not None and len(index):
-            # In that order, two strings have in common what all between them have, too.
+            # In sorted order, two strings' common prefix is the minimum over the strings between
+            # them.
             firsts = np.concatenate(([0], index[:-1] + 1))
             taken.common = np.minimum.reduceat(self.common[: index[-1] + 1], firsts)
         return taken
 
     def trimmed(self, head: int, tail: int) -> ByteStrings:
-        """Each without its first `head` and its last `tail` bytes; all must be that long."""
+        """Remove the first `head` and last `tail` bytes of each string; all must be long enough."""
         width = None if self.width is None else self.width - head - tail
-        # Strings that differ in their first bytes may go on with common ones.
+        # Removing a head invalidates the common prefix lengths.
         common = self.common if head == 0 else None
         starts, lengths = self.starts + head if head else self.starts, self.lengths - (head + tail)
         return ByteStrings(self.data, starts, lengths, width, common, self.stride)
 
     def rows(self) -> U8:
-        """The strings as rows of a matrix, not to be changed; they must have one width."""
+        """Return equal-length strings as the rows of a matrix, which must not be modified."""
         if self.width is None:
             if len(self):
-                raise ValueError("strings of several lengths are no matrix")
+                raise ValueError("strings of several lengths cannot be converted to a matrix")
             return np.empty((0, 0), np.uint8)
         if self.stride is None or not len(self):
             return gather(self.data, self.starts, self.width)
         return self._part(self.stride, 0, self.width)
 
     def padded(self) -> U8:
-        """The strings as rows of a matrix as wide as the longest, with zeros behind the others.
+        """Return the strings as matrix rows, padded with zeros to the longest string's length.
 
-        It is not to be changed.
+        The matrix must not be modified.
         """
         if self.width is not None:
             return self.rows()
@@ -231,13 +236,13 @@ class ByteStrings:
         return rows
 
     def last(self, size: int) -> U8:
-        """The last `size` bytes of each, as rows not to be changed; all must be that long."""
+        """Return each string's last `size` bytes as read-only rows; all must be long enough."""
         if self.stride is not None and self.width is not None and len(self):
             return self._part(self.stride, self.width - size, size)
         return gather(self.data, self.starts + self.lengths - size, size)
 
     def words(self, skipped: int, order: str = "<") -> U64:
-        """The 8 bytes behind those skipped as numbers; below 0 that counts from the end."""
+        """Return the 8 bytes at offset `skipped` (from the end if negative) of each as a uint64."""
         if self.stride is not None and self.width is not None and len(self):
             rows = self._part(self.stride, skipped % self.width, 8)
         else:
@@ -246,14 +251,14 @@ class ByteStrings:
         return rows.view(f"{order}u8")[:, 0].astype(np.uint64)
 
     def _part(self, stride: int, skipped: int, size: int) -> U8:
-        """So many bytes of each behind those skipped, as rows where they are."""
+        """Return a read-only view of `size` bytes of each string, starting at offset `skipped`."""
         first, shape = int(self.starts[0]) + skipped, (len(self), size)
         rows: U8 = np.ndarray(shape, np.uint8, self.data, first, (stride, 1))
         rows.flags.writeable = False
         return rows
 
     def packed(self) -> ByteStrings:
-        """The same strings; those of one width side by side, if they are not `stride` apart."""
+        """Copy equal-length strings without a stride into a contiguous buffer; else return self."""
         width = self.width
         if self.stride is not None or not width or not len(self):
             return self
@@ -261,7 +266,7 @@ class ByteStrings:
         return ByteStrings(self.side_by_side(), starts, self.lengths, width, self.common, width)
 
     def compact(self) -> ByteStrings:
-        """The same strings over a buffer of their own: the stretches in which they lie."""
+        """Return a copy with its own buffer, which holds only the byte ranges in use."""
         if not len(self):
             return ByteStrings.of([])
         stride, longest = self.stride, self.width or int(self.lengths.max())
@@ -269,14 +274,14 @@ class ByteStrings:
             first = int(self.starts[0])
             data, starts = self.data[first : first + len(self) * stride].copy(), self.starts - first
         else:
-            (data, starts), stride = _stretches_of(self), None
+            (data, starts), stride = _copy_used_ranges(self), None
         common = None if self.common is None else self.common.copy()
         compact = ByteStrings(data, starts, self.lengths.copy(), self.width, common, stride)
         compact.blocks = self.blocks
         return compact
 
     def moved(self, data: U8, start: int) -> ByteStrings:
-        """The same strings, their buffer copied into another one from `start` on."""
+        """Copy the buffer into `data` at offset `start`, and return a batch that refers to it."""
         data[start : start + len(self.data)] = self.data
         starts = self.starts + start
         moved = ByteStrings(data, starts, self.lengths, self.width, self.common, self.stride)
@@ -284,11 +289,11 @@ class ByteStrings:
         return moved
 
     def side_by_side(self) -> U8:
-        """All their bytes, one string's behind the other's."""
+        """Return the concatenation of all strings as one byte array."""
         if not len(self) or self.width == 0:
             return np.empty(0, np.uint8)
         if self.width is not None:
-            # Copied as wholes: byte by byte takes twice as long, and more for short ones.
+            # Copy each string as one element; copying byte by byte takes at least twice as long.
             return np.ascontiguousarray(as_scalars(self.rows(), "V")).view(np.uint8)
         ends = np.cumsum(self.lengths)
         data = np.empty(int(ends[-1]), np.uint8)
@@ -296,7 +301,7 @@ class ByteStrings:
         return data
 
     def tolist(self) -> list[bytes]:
-        """The strings as objects of their own."""
+        """Return the strings as a list of bytes objects."""
         if not len(self):
             return []
         if self.width:
@@ -313,22 +318,22 @@ class ByteStrings:
         return [data[start:end] for start, end in pairs]
 
     def views(self) -> Iterator[memoryview]:
-        """The strings where they lie."""
+        """Yield a memoryview of each string, without copying it."""
         bounds = map(builtins.slice, self.starts.tolist(), (self.starts + self.lengths).tolist())
         return map(np.ascontiguousarray(self.data).data.__getitem__, bounds)
 
     def equals(self, others: ByteStrings) -> bool:
-        """Whether they are the same strings as others, one for one."""
+        """Return whether `others` has the same strings in the same order."""
         return np.array_equal(self.lengths, others.lengths) and np.array_equal(
             self.padded(), others.padded()
         )
 
     def shorter(self) -> I64 | int:
-        """Of each string but the first: its length or that of the one before, whichever is less."""
+        """Return the smaller length of each pair of adjacent strings."""
         return np.minimum(self.lengths[1:], self.lengths[:-1]) if self.width is None else self.width
 
     def ascends(self) -> Mask:
-        """Whether each string but the first is above the one before it."""
+        """Return, for each string after the first, whether it is greater than its predecessor."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
         ascends: Mask
@@ -342,12 +347,14 @@ class ByteStrings:
         rows = self.scalars()
         ascends = rows[1:] > rows[:-1]
         if self.width is None:
-            # Zeros behind a string do not count in a comparison; lengths tell what is longer.
+            # The comparison ignores trailing zeros, so break ties by length.
             ascends |= (rows[1:] == rows[:-1]) & (self.lengths[1:] > self.lengths[:-1])
         return ascends
 
     def differs_from_previous(self, previous: bytes | None) -> Mask:
-        """Whether each string is another than the one before it; `previous` precedes the first."""
+        """Return whether each string differs from its predecessor; `previous`
+        precedes the first.
+        """
         differs = np.empty(len(self), np.bool_)
         if len(self):
             differs[0] = self[0] != previous
@@ -355,7 +362,7 @@ class ByteStrings:
         return differs
 
     def differs(self) -> Mask:
-        """Whether each string but the first is another than the one before it."""
+        """Return, for each string after the first, whether it differs from its predecessor."""
         if self.width == 0 or len(self) < 2:
             return np.zeros(max(len(self) - 1, 0), np.bool_)
         differs: Mask
@@ -369,7 +376,7 @@ class ByteStrings:
         return differs
 
     def scalars(self) -> npt.NDArray[np.bytes_]:
-        """The strings, not all empty, as scalars to compare: with zeros behind the shorter ones."""
+        """Return the strings as comparable, zero-padded NumPy scalars; not all may be empty."""
         if self.stride is None or self.width is None:
             return as_scalars(self.padded(), "S")
         start, kind = int(self.starts[0]), f"S{self.width}"
@@ -378,19 +385,19 @@ class ByteStrings:
         return scalars
 
 
-def _width_of(lengths: I64) -> int | None:
-    """The one length that all are of, if there are any."""
+def _uniform_width(lengths: I64) -> int | None:
+    """Return the length that all strings share, or None if they differ or there are none."""
     if not len(lengths):
         return None
     width: int = lengths.item(0)
-    # A look at two of them mostly tells.
+    # Checking two more lengths usually finds a difference without a full scan.
     if lengths.item(-1) != width or lengths.item(len(lengths) // 2) != width:
         return None
     return None if (lengths != width).any() else width
 
 
-def _stretches_of(strings: ByteStrings) -> tuple[U8, I64]:
-    """One buffer of the stretches in which strings lie, and where each begins in it."""
+def _copy_used_ranges(strings: ByteStrings) -> tuple[U8, I64]:
+    """Copy the byte ranges in use into a new buffer; return it and the strings' new offsets."""
     order = np.argsort(strings.starts, kind="stable")
     starts = strings.starts[order]
     ends = np.maximum.accumulate(starts + strings.lengths[order])
@@ -400,54 +407,54 @@ def _stretches_of(strings: ByteStrings) -> tuple[U8, I64]:
     places = np.cumsum(sizes) - sizes
     data = np.empty(int(sizes.sum()), np.uint8)
     put(data, places, ByteStrings(strings.data, lows, sizes))
-    # Each stretch moves so far, and all strings in it.
+    # Shift each string by the distance that its range moved.
     moved = np.empty_like(starts)
     moved[order] = starts + np.repeat(places - lows, np.diff(firsts, append=len(order)))
     return data, moved
 
 
 def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:
-    """One buffer of the stretches that pieces span, and where the strings of each begin in it."""
+    """Copy the ranges that the batches span into one buffer; return it and their new offsets."""
     buffers: list[U8] = []
     starts: list[I64] = []
     offset = 0
-    # Pieces of one buffer may each span nearly all of it.
+    # Batches that share a buffer may each span nearly all of it, so copy it only once.
     for _, group in groupby(pieces, key=lambda piece: id(piece.data)):
-        of_one = list(group)
-        low = min(int(piece.starts.min()) for piece in of_one)
-        high = max(int((piece.starts + piece.lengths).max()) for piece in of_one)
-        buffers.append(of_one[0].data[low:high])
-        starts += [piece.starts - low + offset for piece in of_one]
+        sharing = list(group)
+        low = min(int(piece.starts.min()) for piece in sharing)
+        high = max(int((piece.starts + piece.lengths).max()) for piece in sharing)
+        buffers.append(sharing[0].data[low:high])
+        starts += [piece.starts - low + offset for piece in sharing]
         offset += high - low
     return np.concatenate((*buffers, SLACK)), starts
 
 
 def shared_bytes(left: bytes, right: bytes) -> int:
-    """How many bytes two strings have in common at their beginnings."""
+    """Return the length of the common prefix of two byte strings."""
     pairs = zip(left, right, strict=False)
     return next((i for i, (a, b) in enumerate(pairs) if a != b), min(len(left), len(right)))
 
 
 def as_scalars(rows: U8, kind: str) -> npt.NDArray[np.bytes_]:
-    """Rows of a matrix as scalars: `S` to compare them (zeros at their ends do not count), or `V`.
+    """View each matrix row as one scalar: kind `S` to compare (ignoring trailing zeros), or `V`.
 
-    Rows must not be empty, and each one's bytes side by side.
+    Rows must be non-empty and contiguous.
     """
     scalars: npt.NDArray[np.bytes_] = rows.view(f"{kind}{rows.shape[1]}")[:, 0]
     return scalars
 
 
 def every(data: U8, size: int) -> npt.NDArray[np.void]:
-    """All stretches of `size` bytes, by where they begin."""
+    """Return a view whose element `i` is the `size` bytes of `data` starting at offset `i`."""
     found: npt.NDArray[np.void] = np.ndarray((len(data) - size + 1,), f"V{size}", data, 0, (1,))
     return found
 
 
 def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int, int | None]]:
-    """The positions of strings of about one length, with the least and the most that may be.
+    """Group strings by similar length, and yield (positions, minimum length, maximum length).
 
-    The most is less than twice the least. It is None for strings that are best handled one by one,
-    as they are long or few. Empty ones are left out.
+    The maximum is less than twice the minimum. It is None for a group that is best handled string
+    by string, because the strings are long or few. Empty strings are omitted.
     """
     if strings.width is not None:
         if strings.width and len(strings):
@@ -456,35 +463,38 @@ def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int,
     steps = _STEP_OF.take(strings.lengths, mode="clip")
     order = np.argsort(steps, kind="stable")
     stops = np.searchsorted(steps.take(order), _STEP_OF.take(_STEPS), side="right").tolist()
-    behind = (*_STEPS[2:], None)
-    for least, limit, start, stop in zip(_STEPS[1:], behind, stops, stops[1:], strict=False):
+    limits = (*_STEPS[2:], None)
+    for least, limit, start, stop in zip(_STEPS[1:], limits, stops, stops[1:], strict=False):
         if start < stop:
             yield order[start:stop], least, limit - 1 if limit and stop - start > _HANDFUL else None
 
 
 def put(data: U8, at: I64, strings: ByteStrings) -> None:
-    """Write strings to their places, which do not overlap."""
+    """Copy each string into `data` at its offset in `at`; the targets must not overlap."""
     for index, least, most in by_length(strings):
         some, places = strings.take(index), at[index]
         if most is None:
-            _put_singly(data, places, some)
+            _copy_individually(data, places, some)
         elif some.width is not None:
-            _put_alike(data, places, some.data, some.starts, some.width)
+            _copy_fixed_length(data, places, some.data, some.starts, some.width)
         else:
-            # The first bytes of each, then the last ones: these overlap.
-            _put_alike(data, places, some.data, some.starts, least)
+            # Copy a fixed-length prefix and then a fixed-length suffix of each string; they
+            # overlap.
+            _copy_fixed_length(data, places, some.data, some.starts, least)
             skipped = some.lengths - (most - least)
-            _put_alike(data, places + skipped, some.data, some.starts + skipped, most - least)
+            _copy_fixed_length(
+                data, places + skipped, some.data, some.starts + skipped, most - least
+            )
 
 
-def _put_alike(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
-    """Copy strings of one length; so many at a time as stay in the processor's cache between."""
+def _copy_fixed_length(data: U8, at: I64, source: U8, starts: I64, length: int) -> None:
+    """Copy strings of equal length, in groups small enough to stay in the CPU cache."""
     places, strings, step = every(data, length), every(source, length), _CACHED // length + 1
     for first in range(0, len(at), step):
         places[at[first : first + step]] = strings[starts[first : first + step]]
 
 
-def _put_singly(data: U8, at: I64, strings: ByteStrings) -> None:
+def _copy_individually(data: U8, at: I64, strings: ByteStrings) -> None:
     target, source = data.data, np.ascontiguousarray(strings.data).data
     places = zip(at.tolist(), strings.starts.tolist(), strings.lengths.tolist(), strict=True)
     for place, start, length in places:

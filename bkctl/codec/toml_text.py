@@ -1,4 +1,4 @@
-"""Reads TOML; what does so is loaded once there is some."""
+"""Parse TOML, importing the parser only when it is needed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def loads(text: str) -> dict[str, Any]:
-    """Read a document; ValueError, saying where, for what is none."""
+    """Parse a TOML document; raise ValueError with the error's position if it is invalid."""
     if sys.version_info >= (3, 11):
         import tomllib
     else:
@@ -18,6 +18,7 @@ def loads(text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError:
         raise
     except ValueError:
-        # The one that the library lets pass: an integer of thousands of digits.
-        raise ValueError("a number that is too large") from None
+        # The only other ValueError that the library raises is for an integer with thousands of
+        # digits.
+        raise ValueError("the TOML document contains a number that is too large") from None
     return document

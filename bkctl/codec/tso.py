@@ -1,4 +1,4 @@
-"""Timestamps of TiKV: the TSO, and the ways a user may write one.
+"""Build, parse and format TiKV timestamps (TSOs).
 
 TSO, 64 bits:  physical milliseconds since 1970, UTC (46 bits) | logical counter (18 bits)
 """
@@ -17,7 +17,7 @@ MAX_TSO = (1 << 64) - 1
 _MAX_LOGICAL = (1 << LOGICAL_BITS) - 1
 _MAX_PHYSICAL_MS = MAX_TSO >> LOGICAL_BITS
 _EPOCH = datetime(1970, 1, 1)
-# Longer numbers are out of range anyway; the bound keeps int() from meeting absurd input.
+# Longer numbers are out of range anyway, and the limit protects int() from huge input.
 _MAX_DIGITS = 40
 
 _INTEGER = re.compile(r"[0-9]+")
@@ -27,23 +27,28 @@ _TIME = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)(?:[T ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?" + _ZONE + ")?",
     re.ASCII | re.IGNORECASE,
 )
-# What backups are called that were given no name: the end, and the kind.
+# The default name of a backup: its end time and its kind.
 _NAME = re.compile(r"(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)(?:\.(\d+))?(Z)(?:-[a-z-]+)?", re.ASCII)
-# Seconds since 1970 that people mean by a time of today, and what stands behind their last digit.
+# The plausible Unix times in seconds (2015 to 2100), and the unit by the number of extra digits.
 _UNIX_TIMES = range(1_420_070_400, 4_102_444_800)
 _UNIX_UNITS = {0: "seconds", 3: "milliseconds", 6: "microseconds"}
 _CLOCKS_DIFFER = 5 * 60
 IN_FLIGHT = (120 * 1000) << LOGICAL_BITS
-"""How long a commit may take from when it got its timestamp to when stores show it, as a TSO."""
-_FORMS = "give a TSO integer, a time like 2026-11-23T10:15:00Z, now, or -15m (s, m, h, d, w)"
+"""The longest expected delay between a commit timestamp and its visibility, as a TSO difference."""
+_FORMS = (
+    "specify a TSO integer, a time like 2026-11-23T10:15:00Z, now, or a relative time like "
+    "-15m (s, m, h, d, w)"
+)
 
 
 def compose(physical_ms: int, logical: int = 0) -> int:
-    """The TSO of a millisecond since 1970 (UTC) and a counter; UsageError where they do not fit."""
+    """Build a TSO from Unix milliseconds and a logical counter; raise
+    UsageError if out of range.
+    """
     if not 0 <= physical_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
-            f"{physical_ms} ms lies outside of what a TSO can say: from "
-            f"{format_ts(0)} to {to_datetime(MAX_TSO):%Y-%m-%d}"
+            f"{physical_ms} ms is outside the range of a TSO, which is from {format_ts(0)} to "
+            f"{to_datetime(MAX_TSO):%Y-%m-%d}"
         )
     if not 0 <= logical <= _MAX_LOGICAL:
         raise UsageError(f"a TSO's logical part is 0 to {_MAX_LOGICAL}, not {logical}")
@@ -51,60 +56,64 @@ def compose(physical_ms: int, logical: int = 0) -> int:
 
 
 def physical_ms(ts: int) -> int:
-    """The milliseconds since 1970 (UTC) of a TSO."""
+    """Return a TSO's physical part, in milliseconds since 1970 (UTC)."""
     return ts >> LOGICAL_BITS
 
 
 def logical(ts: int) -> int:
-    """The counter of a TSO within its millisecond."""
+    """Return a TSO's logical counter, which orders timestamps within one millisecond."""
     return ts & _MAX_LOGICAL
 
 
 def to_datetime(ts: int) -> datetime:
-    """The time of a TSO, aware, in UTC, to the millisecond."""
+    """Return a TSO's physical time as a timezone-aware datetime in UTC."""
     naive = _EPOCH + timedelta(milliseconds=physical_ms(ts))
     return naive.replace(tzinfo=timezone.utc)
 
 
 def format_ts(ts: int) -> str:
-    """A TSO as text for people: RFC 3339 in UTC with milliseconds, and the counter if not 0."""
+    """Format a TSO as RFC 3339 in UTC with milliseconds, adding the logical counter if not 0."""
     moment = to_datetime(ts)
     text = f"{moment:%Y-%m-%dT%H:%M:%S}.{moment.microsecond // 1000:03d}Z"
     return f"{text}, logical {logical(ts)}" if logical(ts) else text
 
 
 def is_by_clock(text: str) -> bool:
-    """Whether a timestamp's text means another moment whenever it is read."""
+    """Return whether a timestamp is relative to the current time, like `now` or `-15m`."""
     text = text.strip()
-    return text.lower() == "now" or _span_of(text) is not None
+    return text.lower() == "now" or _parse_relative_ms(text) is not None
 
 
 def is_ahead(ts: int, now: float) -> bool:
-    """Whether a TSO lies behind `now` (unix seconds) by more than clocks differ."""
+    """Return whether a TSO is later than `now` (Unix seconds) by more than clock skew explains."""
     return physical_ms(ts) > (now + _CLOCKS_DIFFER) * 1000
 
 
 def parse_timestamp(text: str, *, now_ms: int | None = None) -> int:
-    """The TSO that `text` means.
+    """Parse a timestamp that a user wrote, and return it as a TSO.
 
-    Forms: a TSO (decimal, 0 to 2^64-1), a time with its zone (RFC 3339, or as br has it:
-    `2026-12-20 10:00:00 +08:00`), `now`, `-15m` or `-1d12h` for a time ago, and the name of a
-    backup that is called by its end. A time means its millisecond (finer digits are cut off) with a
-    logical part of 0. `now_ms` stands in for the clock. Raises UsageError for anything else, and
-    for a number that is a Unix time: as a TSO it would lie where no data is.
+    The accepted forms are a TSO (decimal, 0 to 2^64-1), a time with a zone (RFC 3339, or br's
+    `2026-12-20 10:00:00 +08:00`), `now`, a relative time such as `-15m` or `-1d12h`, and a default
+    backup name, which contains the backup's end time. A time is truncated to the millisecond and
+    has a logical part of 0. `now_ms` overrides the clock.
+
+    Raises UsageError for any other text, and for a number that looks like a Unix time, because as a
+    TSO it would be older than any data.
     """
     text = text.strip()
     if _INTEGER.fullmatch(text):
         return _parse_integer(text)
     if text.lower() == "now":
         return compose(_clock(now_ms))
-    if (span_ms := _span_of(text)) is not None:
+    if (span_ms := _parse_relative_ms(text)) is not None:
         if (then_ms := _clock(now_ms) - span_ms) < 0:
-            raise UsageError(f"{_shown(text)} lies before 1970; give a shorter time ago")
+            raise UsageError(
+                f"the relative time {_shown(text)} is before 1970; specify a shorter duration"
+            )
         return compose(then_ms)
     if moment := _TIME.fullmatch(text) or _NAME.fullmatch(text):
         return _parse_time(text, moment)
-    raise UsageError(f"{_shown(text)} is no timestamp; {_FORMS}")
+    raise UsageError(f"{_shown(text)} is not a valid timestamp; {_FORMS}")
 
 
 def _clock(now_ms: int | None) -> int:
@@ -118,12 +127,12 @@ def _parse_integer(text: str) -> int:
     for digits, unit in _UNIX_UNITS.items():
         if ts // 10**digits in _UNIX_TIMES:
             meant = format_ts(compose(ts * 1000 // 10**digits))
-            raise UsageError(f"{text} is a Unix time in {unit} and no TSO; write {meant}")
+            raise UsageError(f"{text} is a Unix time in {unit}, not a TSO; write {meant}")
     return ts
 
 
-def _span_of(text: str) -> int | None:
-    """The milliseconds of a time ago; None for what is none."""
+def _parse_relative_ms(text: str) -> int | None:
+    """Return the milliseconds in a relative time such as `-15m`, or None for other text."""
     ago = _AGO.fullmatch(text)
     return None if ago is None else milliseconds_in(ago[1])
 
@@ -132,33 +141,33 @@ def _parse_time(text: str, match: re.Match[str]) -> int:
     year, month, day, hour, minute, second, fraction, zone = match.groups()
     if zone is None:
         raise UsageError(
-            f"{_shown(text)} does not say its time zone; write it as "
-            f"{year}-{month}-{day}T{hour or '00'}:{minute or '00'}:{second or '00'}Z "
-            f"or with an offset like +02:00 for Z"
+            f"{_shown(text)} has no time zone; write it as "
+            f"{year}-{month}-{day}T{hour or '00'}:{minute or '00'}:{second or '00'}Z for UTC, or "
+            "replace Z with an offset like +02:00"
         )
     try:
         local = datetime(int(year), int(month), int(day), int(hour), int(minute), int(second or 0))
         since_epoch = local - _EPOCH - _offset(zone)
     except ValueError as e:
-        raise UsageError(f"{_shown(text)} is no time: {e}") from None
-    # The fraction is cut, never rounded: a backup must not reach past the time asked for.
+        raise UsageError(f"{_shown(text)} is not a valid time: {e}") from None
+    # Truncate the fraction rather than round it: a backup must not go past the requested time.
     millis = int(((fraction or "") + "000")[:3])
     since_ms = since_epoch // timedelta(milliseconds=1) + millis
     if not 0 <= since_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
-            f"{_shown(text)} lies outside of what a TSO can say: from 1970 to "
+            f"{_shown(text)} is outside the range of a TSO, which is from 1970 to "
             f"{to_datetime(MAX_TSO):%Y-%m-%d}"
         )
     return compose(since_ms)
 
 
 def _offset(zone: str) -> timedelta:
-    """How far local time of a zone (Z, ±hh:mm) is ahead of UTC; ValueError if out of range."""
+    """Return the UTC offset of a zone (Z or ±hh:mm); raise ValueError if it is out of range."""
     if zone.isalpha():
         return timedelta()
     hours, minutes = int(zone[1:3]), int(zone[3:].lstrip(":") or 0)
     if hours > 23 or minutes > 59:
-        raise ValueError(f"an offset of {zone}")
+        raise ValueError(f"the UTC offset {zone} is out of range")
     ahead = timedelta(hours=hours, minutes=minutes)
     return -ahead if zone[0] == "-" else ahead
 

@@ -1,6 +1,7 @@
-"""Protobuf's varints: unsigned LEB128 of 64 bits, and the zigzag form for signed numbers.
+"""Encode and decode protobuf varints: 64-bit unsigned LEB128, and zigzag for signed integers.
 
-seven bits a byte, lowest first; the high bit says that another byte follows; at most ten bytes
+Each byte holds seven bits, lowest first, and its high bit is set if another byte follows. A varint
+has at most ten bytes.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ _MAX_SHIFT = 63
 
 
 def encode_uvarint(number: int) -> bytes:
-    """Encode `number`, 0 to 2^64-1."""
+    """Encode an integer from 0 to 2^64-1 as a varint."""
     out = bytearray()
     while number >= 0x80:
         out.append(number & 0x7F | 0x80)
@@ -21,13 +22,16 @@ def encode_uvarint(number: int) -> bytes:
 
 
 def decode_uvarint(buf: bytes | memoryview, pos: int) -> tuple[int, int]:
-    """Decode at `pos`: (number, position behind it); CorruptionError if cut or over 64 bits."""
-    if pos < len(buf) and (byte := buf[pos]) < 0x80:  # as most are
+    """Decode the varint at `pos`, and return its value and the position after it.
+
+    Raises CorruptionError if it is truncated or exceeds 64 bits.
+    """
+    if pos < len(buf) and (byte := buf[pos]) < 0x80:  # most varints have one byte
         return byte, pos + 1
     result = shift = 0
     while True:
         if pos >= len(buf):
-            raise CorruptionError("a varint is cut short")
+            raise CorruptionError("a varint is truncated")
         byte = buf[pos]
         pos += 1
         result |= (byte & 0x7F) << shift
@@ -42,11 +46,14 @@ def decode_uvarint(buf: bytes | memoryview, pos: int) -> tuple[int, int]:
 
 
 def encode_zigzag(number: int) -> bytes:
-    """Encode a signed number of 64 bits."""
+    """Encode a signed 64-bit integer as a zigzag varint."""
     return encode_uvarint((number << 1) ^ (number >> 63) if number < 0 else number << 1)
 
 
 def decode_zigzag(buf: bytes, pos: int) -> tuple[int, int]:
-    """Decode a signed number at `pos`: (number, position behind it); CorruptionError as above."""
+    """Decode the zigzag varint at `pos`, and return its value and the position after it.
+
+    Raises CorruptionError if it is truncated or exceeds 64 bits.
+    """
     raw, pos = decode_uvarint(buf, pos)
     return (raw >> 1) ^ -(raw & 1), pos

@@ -1,1 +1,1 @@
-"""Bytes at a URL: one small interface, an implementation for each kind of place."""
+"""Read and write objects at a storage URL: one interface, with local and cloud backends."""

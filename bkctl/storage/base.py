@@ -1,17 +1,17 @@
-"""The one interface to a place that holds backups: named objects at a URL.
+"""Define the interface to backup storage: named objects at a URL.
 
-A storage is a flat set of immutable-looking objects. Names are relative and '/'-separated; a
-"folder" is nothing but a common beginning of names, and is gone with its last object. The rules
-below hold for every implementation and for every wrapper (retry, rate limit, metrics) of one:
+A storage is a flat set of objects that are never modified in place. Names are relative and
+separated by '/'. A "folder" is only a common name prefix, and disappears with its last object.
+These rules hold for every backend and every wrapper (retry, rate limit, metrics):
 
-  atomic     an object is seen whole or not at all, whatever is killed when
-  durable    when write, create or save_file(s) has returned, the object survives a power failure
-  threads    all methods may be called from several threads; a storage is not pickled, its spec is
+  atomic     an object is visible completely or not at all, even if the process is killed
+  durable    once write, create or save_file(s) returns, the object survives a power failure
+  threads    all methods are thread-safe; a storage cannot be pickled, but its StorageSpec can
   errors     every failure is a StorageError that names the URL, the object and what to check;
-             another try is worth its time after a TransientError only
-  repeating  stat, list, list_folders, read, open, write, delete and discard_staging may be repeated
-             after any failure; create, exchange and save_file may be, but see there
-  secrets    none is in `url`, in a repr or in an error
+             only a TransientError is worth retrying
+  retries    stat, list, list_folders, read, open, write, delete and discard_staging may be retried
+             after any failure; for create, exchange and save_file, see their docstrings
+  secrets    no secret appears in `url`, in a repr or in an error
 """
 
 from __future__ import annotations
@@ -49,24 +49,24 @@ _B = TypeVar("_B")
 
 
 class AlreadyExistsError(StorageError):
-    """`create` found an object of that name. Final: another try gives the same answer."""
+    """`create` found an existing object with the same name. Retrying does not help."""
 
 
 class ChangedError(StorageError):
-    """`exchange` found other content than it was to replace, or no object. Final."""
+    """`exchange` found unexpected content, or no object. Retrying does not help."""
 
 
 class NotFoundError(StorageError):
-    """There is no object of that name. Final."""
+    """The named object does not exist. Retrying does not help."""
 
 
 class TransientError(StorageError):
-    """A failure that may pass: a busy or failing service, a cut connection, a damaged transfer.
+    """A failure worth retrying: a busy or failing service, a lost connection or a corrupt transfer.
 
-    `progressed` tells that the call got further than the one before it (a part of a file was
-    stored), so that who counts time or tries may start counting anew. `is_answer` tells that the
-    service has spoken, be it only to say that it is busy, and `pause` for how many seconds it wants
-    to be left alone.
+    `progressed` is true if this attempt got further than the previous one (part of a file was
+    stored), so the caller may reset its retry deadline. `is_answer` is true if the service
+    responded, even if only to say that it is busy. `pause` is the number of seconds that the
+    service asked the client to wait.
     """
 
     def __init__(
@@ -82,20 +82,21 @@ class TransientError(StorageError):
 
     def __reduce__(self) -> tuple[object, ...]:
         # Exceptions are pickled by their positional arguments alone.
-        told = partial(
+        constructor = partial(
             TransientError,
             progressed=self.progressed,
             is_answer=self.is_answer,
             pause=self.pause,
         )
-        return told, self.args
+        return constructor, self.args
 
 
 class ObjectInfo(Struct, frozen=True):
-    """What a listing tells about an object: `size` in bytes, `modified` in unix seconds.
+    """An object's name, `size` in bytes and `modified` time in Unix seconds.
 
-    The service keeps it from being deleted `kept_until` then, infinity for a legal hold; 0 if it
-    does not. `stat` tells this always, a listing only where it costs no request more.
+    `kept_until` is the Unix time until which the service prevents deletion: infinity for a legal
+    hold, and 0 if the object is not protected. `stat` always sets it; a listing sets it only if
+    that needs no extra request.
     """
 
     name: str
@@ -105,22 +106,24 @@ class ObjectInfo(Struct, frozen=True):
 
 
 def failure(url: str, name: str, what: str, check: str) -> StorageError:
-    """Build the one line of a StorageError: where (`url`, `name`), what, and what to check."""
+    """Build a StorageError from the location (`url`, `name`), the problem and the remedy."""
     return StorageError(_line(url, name, what, check))
 
 
 def already_exists(url: str, name: str) -> AlreadyExistsError:
-    """Build the error of a `create` that came second."""
-    return AlreadyExistsError(_line(url, name, "exists already", "another run may have written it"))
+    """Build the error for a `create` of an object that already exists."""
+    return AlreadyExistsError(_line(url, name, "already exists", "another run may have written it"))
 
 
 def changed(url: str, name: str) -> ChangedError:
-    """Build the error of an `exchange` that came too late."""
-    return ChangedError(_line(url, name, "is not as it was", "another run changed or removed it"))
+    """Build the error for an `exchange` of an object that has changed."""
+    return ChangedError(
+        _line(url, name, "changed since it was last read", "another run changed or removed it")
+    )
 
 
 def not_found(url: str, name: str) -> NotFoundError:
-    """Build the error of a read of what is not there."""
+    """Build the error for a read of an object that does not exist."""
     return NotFoundError(_line(url, name, "no such object", "check the storage URL and the name"))
 
 
@@ -129,43 +132,44 @@ def _line(url: str, name: str, what: str, check: str) -> str:
 
 
 def check_name(name: str) -> None:
-    """Refuse, with StorageError, what is not a plain relative object name.
+    """Raise StorageError unless `name` is a safe, relative object name.
 
-    Names come out of files that anyone may have written, so nothing passes that could leave the
-    storage's root, mean two things on two systems, hide among temporary files, or spoil a terminal.
+    Names come from untrusted files. A name is rejected if it could escape the storage's root, have
+    different meanings on different systems, be mistaken for a temporary file, or contain terminal
+    control characters.
     """
     problem = _name_problem(name)
     if problem:
         shown = ascii(name if len(name) <= 80 else name[:77] + "...")
-        raise StorageError(f"object name {shown} is refused: {problem}")
+        raise StorageError(f"invalid object name {shown}: {problem}")
 
 
 def _name_problem(name: str) -> str:
     if not name:
-        return "it is empty"
+        return "the name is empty"
     if not name.isprintable():
-        return "it holds control or unprintable characters"
+        return "the name contains control or unprintable characters"
     if len(name.encode()) > MAX_NAME_BYTES:
-        return f"it is longer than {MAX_NAME_BYTES} bytes"
+        return f"the name is longer than {MAX_NAME_BYTES} bytes"
     if "\\" in name:
-        return "it holds a backslash"
+        return "the name contains a backslash"
     if name.startswith("/"):
-        return "it is absolute, and must be relative"
+        return "the name is absolute, and must be relative"
     for part in name.split("/"):
         if part in ("", ".", ".."):
-            return f"it has a part {part!r}"
+            return f"the name contains the path component {part!r}"
         if is_temporary(part):
             return f"{part!r} is reserved for temporary files"
     return ""
 
 
 def is_temporary(part: str) -> bool:
-    """Whether one part of a path names a temporary file or folder, which is never an object."""
+    """Return whether a path component names a temporary file or directory rather than an object."""
     return part == STAGING_FOLDER or part.startswith(TEMPORARY_PREFIX)
 
 
 def folder_parts(prefix: str) -> tuple[str, ...]:
-    """Split the folder that `list` and `list_folders` are given; "" is the root, "a" is "a/"."""
+    """Split a listing prefix into path components; "" is the root, and "a" equals "a/"."""
     folder = prefix[:-1] if prefix.endswith("/") else prefix
     if not folder:
         return ()
@@ -174,12 +178,12 @@ def folder_parts(prefix: str) -> tuple[str, ...]:
 
 
 def side_by_side(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
-    """Make many calls to a storage, eight at a time, and give what they return, in order.
+    """Call `call` on each argument, eight at a time in threads, and return the results in order.
 
-    Raises what the first failing one raises; calls that still wait then are not made.
+    Raises the exception of the first call that fails, and cancels the calls that have not started.
     """
     results: list[_B] = []
-    # Not all at once: what is to be done may be a hundred thousand calls.
+    # Limit the queue, because there may be a hundred thousand calls.
     pending: deque[Future[_B]] = deque()
     with Threads(_CALLS_AT_A_TIME, thread_name_prefix="storage") as threads:
         try:
@@ -199,22 +203,27 @@ def side_by_side(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
 
 
 def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
-    """As `side_by_side`, but one after the other until calls turn out to wait more than they work.
+    """Call `read` on each argument and return the results, using threads only if the reads block.
 
-    What a disk has at hand takes twice as long in threads, which are in each other's way.
+    The calls run sequentially until they spend more time waiting than computing, and then continue
+    with `side_by_side`. Reads from the page cache take twice as long in threads, because of
+    contention.
     """
     results: list[_B] = []
-    left = iter(arguments)
-    begun, used = time.monotonic(), time.thread_time()
-    for argument in left:
+    remaining = iter(arguments)
+    started_at, cpu_at_start = time.monotonic(), time.thread_time()
+    for argument in remaining:
         results.append(read(argument))
-        if time.monotonic() - begun > 2 * (time.thread_time() - used) + _HICCUP_SECONDS:
-            return results + side_by_side(read, left)
+        if (
+            time.monotonic() - started_at
+            > 2 * (time.thread_time() - cpu_at_start) + _HICCUP_SECONDS
+        ):
+            return results + side_by_side(read, remaining)
     return results
 
 
 class RandomReader(ABC):
-    """Reads any part of one object; several threads may read from it at once."""
+    """A thread-safe reader of arbitrary byte ranges of one object."""
 
     @property
     @abstractmethod
@@ -223,19 +232,19 @@ class RandomReader(ABC):
 
     @property
     def crc32c(self) -> int | None:
-        """The CRC-32C of the whole object as the service keeps it; None where it keeps none."""
+        """The CRC-32C that the service stores for the entire object, or None if it stores none."""
         return None
 
     @abstractmethod
     def read_at(self, offset: int, length: int) -> bytes:
-        """Read `length` bytes from `offset` on; fewer only where the object ends.
+        """Read `length` bytes at `offset`, or fewer if the object ends first.
 
-        Never takes more memory than the object has bytes, however large `length` is. Raises
-        ValueError for a negative number, StorageError if the read fails.
+        Never allocates more than the object's size, however large `length` is. Raises ValueError
+        for a negative argument, and StorageError if the read fails.
         """
 
     def close(self) -> None:  # noqa: B027 - closing is optional for a reader that holds nothing
-        """Release what the reader holds; may be called twice, no read may follow."""
+        """Release the reader's resources. It may be closed twice, but not read afterwards."""
 
     def __enter__(self) -> Self:
         return self
@@ -245,7 +254,7 @@ class RandomReader(ABC):
 
 
 class Storage(ABC):
-    """A place for objects; the module's text is the contract that holds for all methods."""
+    """A store of named objects. The module docstring states the rules that all methods follow."""
 
     meta_cipher: Cipher | None = None
     """The key for backups in this storage whose metadata br encrypted; see `StorageSpec`."""
@@ -253,45 +262,46 @@ class Storage(ABC):
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where this is, safe to print and to store."""
+        """The storage URL with secrets masked, safe to print and to store."""
 
     @property
     def discards(self) -> bool:
-        """Whether what is written is thrown away by design, so that nothing can be read back."""
+        """Whether the storage discards all writes by design, so that nothing can be read back."""
         return False
 
     @property
     def retains(self) -> bool:
-        """Whether the URL asks that the files of backups cannot be deleted for some time."""
+        """Whether the URL sets a retention period during which backup files cannot be deleted."""
         return False
 
     @abstractmethod
     def stat(self, name: str) -> ObjectInfo | None:
-        """Tell an object's size and age, or None where there is no such object."""
+        """Return an object's size and modification time, or None if it does not exist."""
 
     @abstractmethod
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """Give all objects of the folder `prefix` and those below it, sorted by name.
+        """Yield all objects under the directory `prefix`, recursively, sorted by name.
 
-        Names up to and including `after` are left out, to go on with a listing that was cut.
-        Temporary files are not objects. A folder that is not there has none; but if the place
-        itself is missing (bucket, root directory), listing the root raises StorageError, as an
-        empty answer would hide a mistyped URL: NotFoundError where writing would make the place.
+        Names up to and including `after` are skipped, so that an interrupted listing can resume.
+        Temporary files are not listed, and a missing directory is listed as empty. If the bucket or
+        root directory itself is missing, listing the root raises StorageError, because an empty
+        result would hide a mistyped URL. That error is a NotFoundError if a write would create the
+        root.
         """
 
     @abstractmethod
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
-        """Give the sorted names (last part only) of the folders directly in `prefix`.
+        """Return the sorted base names of the directories directly under `prefix`.
 
-        The place itself missing is an error as with `list`.
+        A missing bucket or root directory is an error, as in `list`.
         """
 
     @abstractmethod
     def read(self, name: str, limit: int | None = None) -> bytes:
-        """Read a whole object.
+        """Return the entire content of an object.
 
-        An object of more than `limit` bytes is refused (StorageError) rather than cut, for objects
-        that are small unless someone means harm. Raises NotFoundError.
+        Raises StorageError if the object is larger than `limit` bytes, which protects against
+        oversized objects that should be small. Raises NotFoundError if it does not exist.
         """
 
     @abstractmethod
@@ -299,104 +309,107 @@ class Storage(ABC):
         """Open an object for reading at any offset. Raises NotFoundError."""
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
-        """Open an object, with its last `length` bytes at hand where that takes no request more.
+        """Open an object, and prefetch its last `length` bytes if that needs no extra request.
 
-        `size` is how many the object should have, as far as that is known.
+        `size` is the object's expected size, or 0 if it is unknown.
         """
         del length, size
         return self.open(name)
 
     @abstractmethod
     def write(self, name: str, data: bytes) -> None:
-        """Put an object, replacing in one step what had that name."""
+        """Write an object, atomically replacing any object with the same name."""
 
     @abstractmethod
     def create(self, name: str, data: bytes) -> None:
-        """Put an object only if none has that name, else raise AlreadyExistsError.
+        """Write an object only if its name is unused; otherwise raise AlreadyExistsError.
 
-        Of any number of callers, in any processes on any machines, exactly one succeeds. After any
-        other failure the object may exist or not: the caller that tries again must take
-        AlreadyExistsError as "perhaps by me" and compare the content.
+        Exactly one of any number of concurrent callers succeeds, across processes and machines.
+        After any other failure the object may or may not exist. A caller that retries and gets
+        AlreadyExistsError must compare the content, because its own earlier attempt may have
+        succeeded.
         """
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """Create an object that cannot be deleted from the first moment on, if `retains`."""
+        """Create an object that is protected from deletion from the start, if `retains` is true."""
         self.create(name, data)
 
-    def retain(self, name: str) -> None:  # noqa: B027 - most storages keep nothing so
-        """Keep an object that is there from being deleted or replaced, if `retains`.
+    def retain(self, name: str) -> None:  # noqa: B027 - most storages have no retention
+        """Protect an existing object from deletion and replacement, if `retains` is true.
 
-        What is kept for longer already stays so. This cannot be taken back.
+        A longer existing retention period is kept. This cannot be undone.
         """
 
     @abstractmethod
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
         """Replace an object, or remove it if `new` is None, only if its content is `old`.
 
-        Of any number of callers that expect the same content, in any processes on any machines,
-        exactly one succeeds; the others, and who expects what is not there, get ChangedError. All
-        writers of the object must use `create` and this, never the same content twice. After any
-        other failure the exchange may have been made or not, as with `create`. A service that
-        deletes without a condition has the content compared right before.
+        Exactly one of the concurrent callers that expect the same content succeeds, across
+        processes and machines. The others get ChangedError, as does a caller whose expected content
+        is not there. All writers of the object must use `create` and `exchange`, and must never
+        write the same content twice. After any other failure the exchange may or may not have
+        happened, as with `create`. If the service has no conditional delete, the content is
+        compared just before deletion.
         """
 
     @abstractmethod
     def save_file(self, name: str, path: Path) -> None:
-        """Publish the finished local file at `path` as an object, replacing in one step.
+        """Store the finished local file at `path` as an object, atomically replacing any old one.
 
-        The file is consumed: moved or deleted. After a failure it is still there, and the call may
-        be repeated, unless the object itself was already complete; the same storage then goes on
-        from what is already stored where it can.
+        The local file is moved or deleted. After a failure it still exists and the call may be
+        retried, unless the object was already complete. A retry on the same storage resumes the
+        upload where possible.
         """
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Publish files, at least one, by names in `folder` that nobody else gives to an object.
+        """Store one or more files in `folder`, under names that no other writer uses.
 
-        Each is saved as by `save_file`, but they share what they can. After a failure some may be
-        published, and the call cannot be repeated.
+        Each file is stored as by `save_file`, but a backend may batch the work. After a failure
+        some files may already be stored, and the call cannot be retried.
         """
         for name, path in files.items():
             self.save_file(f"{folder}/{name}", path)
 
     def staging_dir(self, backup_name: str) -> Path | None:
-        """Give a private local directory from which save_file is a rename, made anew and empty.
+        """Create and return an empty, private local directory from which `save_file` can rename.
 
-        None: the storage has none and the caller uses a temporary directory of its own. Only the
-        run that owns the folder `backup_name` may use it.
+        Returns None if the storage has no such directory; the caller then uses its own temporary
+        directory. Only the run that owns the directory `backup_name` may use it.
         """
         return None
 
     def discard_staging(self, backup_name: str) -> None:  # noqa: B027 - nothing staged, nothing to do
-        """Remove the staging directory and temporary files that runs left in a backup's folder.
+        """Remove the staging directory and temporary files left in a backup's directory.
 
-        "" is the root: temporary files directly in it, if they are more than a day old.
+        If `backup_name` is "", remove the temporary files directly in the root that are more than a
+        day old.
         """
 
     @abstractmethod
     def delete(self, name: str) -> None:
-        """Remove an object; one that is not there is fine."""
+        """Delete an object; do nothing if it does not exist."""
 
-    def remove_folder(self, name: str) -> None:  # noqa: B027 - most have none, or it goes by itself
-        """Remove a folder without objects, and those in it, where the service keeps such.
+    def remove_folder(self, name: str) -> None:  # noqa: B027 - most storages have no directories
+        """Remove a directory tree that contains no objects, if the service has real directories.
 
-        One that is not empty, or that may not be removed, stays.
+        A directory that is not empty, or that the credentials may not remove, is left in place.
         """
 
     @property
     def deletes_at_once(self) -> int:
-        """How many objects `delete_together` can remove; 0 where each takes its own request."""
+        """The maximum batch size for `delete_together`, or 0 if there is no batch deletion."""
         return 0
 
     def delete_together(self, names: Sequence[str]) -> Sequence[str]:
-        """Remove so many by one request; gives those that it did not remove, to go by `delete`."""
+        """Delete objects in one request, and return the names that still need a `delete` call."""
         return names
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Remove many objects, each as by `delete`; they share what they can."""
+        """Delete many objects as `delete` does, concurrently or in batches."""
         side_by_side(self.delete, names)
 
     def close(self) -> None:  # noqa: B027 - closing is optional for a storage that holds nothing
-        """Release connections; may be called twice, nothing else may follow."""
+        """Release connections. The storage may be closed twice, but not used afterwards."""
 
     def __enter__(self) -> Self:
         return self

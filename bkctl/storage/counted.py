@@ -1,4 +1,4 @@
-"""A storage that is opened for a job, and whoever watches told what was done there."""
+"""Open a storage for a job and report its operation counts when the job ends."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from bkctl.storage.url import StorageSpec, open_storage
 def counted_storage(
     spec: StorageSpec, tell: Callable[[Sequence[OperationCounts]], None]
 ) -> Iterator[Storage]:
-    """Open a storage for the block; `tell` is told at its end what was done there.
+    """Open a storage for the `with` block, and pass its operation counts to `tell` on exit.
 
-    Raises what `open_storage` raises.
+    Raises the same errors as `open_storage`.
     """
     metrics = Metrics()
     try:

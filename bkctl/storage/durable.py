@@ -1,7 +1,7 @@
-"""Durable file operations through directory handles, as LocalStorage needs them.
+"""Perform durable file operations for LocalStorage, relative to open directories.
 
-All take the handle of an open directory and one name in it, follow no symbolic link, and raise
-plain OSError: who calls knows what to say about it.
+The functions take a directory's file descriptor and a name in that directory. They do not follow
+symbolic links, and they raise OSError, which the caller turns into a message.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ def open_child(parent: int, name: str) -> int:
 
 
 class FolderMaker:
-    """Makes directories durably, each sync once; may be used from several threads."""
+    """A thread-safe creator of durable directories that syncs each directory entry only once."""
 
     def __init__(self) -> None:
         self._durable: set[tuple[int, int]] = set()
 
     def open_child(self, parent: int, name: str, mode: int = FOLDER_MODE) -> int:
-        """Open the directory `name`, which is made if need be, and whose name is durable then."""
+        """Open the directory `name`, creating it if necessary, and sync its entry in `parent`."""
         made = False
         with suppress(FileExistsError):
             os.mkdir(name, mode, dir_fd=parent)
@@ -46,7 +46,8 @@ class FolderMaker:
         try:
             status = os.fstat(child)
             known = (status.st_dev, status.st_ino)
-            # One that was there is synced too: whoever made it may not have come to this yet.
+            # Sync an existing directory too: the process that created it may not have synced it
+            # yet.
             if made or known not in self._durable:
                 fsync_directory(parent)
                 self._durable.add(known)
@@ -56,14 +57,14 @@ class FolderMaker:
         return child
 
     def remove_child(self, parent: int, name: str) -> None:
-        """Remove the directory `name`, which is empty."""
+        """Remove the empty directory `name`."""
         os.rmdir(name, dir_fd=parent)
-        # Its number may be the next one's.
+        # The next new directory may reuse the inode number.
         self._durable.clear()
 
 
 def make_directories(path: Path) -> None:
-    """Make a directory and its missing parents, durably."""
+    """Create a directory and its missing parents, and sync their entries to disk."""
     if path.is_dir():
         return
     if path.parent != path:
@@ -78,12 +79,12 @@ def make_directories(path: Path) -> None:
 
 
 def create_empty(folder: int, name: str) -> None:
-    """Make an empty file; FileExistsError if the name is taken."""
+    """Create an empty file; raise FileExistsError if the name exists."""
     os.close(os.open(name, _OPEN_NEW, FILE_MODE, dir_fd=folder))
 
 
 def remove_files(folder: int, names: Sequence[str]) -> bool:
-    """Remove files durably; whether any of them was there."""
+    """Remove files, sync the directory, and return whether any of the files existed."""
 
     def remove(name: str) -> bool:
         with suppress(FileNotFoundError):
@@ -91,7 +92,7 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
             return True
         return False
 
-    # Each may wait for a busy file system's journal: many do so at the same time.
+    # Each unlink may wait for a busy file system's journal, so run them concurrently.
     removed = any(side_by_side(remove, names) if len(names) > 1 else map(remove, names))
     if removed:
         fsync_directory(folder)
@@ -99,7 +100,7 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
 
 
 def write_temporary(folder: int, data: bytes) -> str:
-    """Write `data` to stable storage under a new temporary name; give the name."""
+    """Write and sync `data` to a new temporary file, and return the file's name."""
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
     fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)
     with removed_on_failure(folder, temporary), os.fdopen(fd, "wb") as file:
@@ -111,12 +112,13 @@ def write_temporary(folder: int, data: bytes) -> str:
 
 @contextmanager
 def locked_file(folder: int, name: str) -> Iterator[int]:
-    """Open a file, locked against all others that open it so; FileNotFoundError if absent.
+    """Open a file under an exclusive `flock` and yield its descriptor.
 
-    Who waits for a file that is replaced or removed meanwhile gets what has its name then.
+    If the file is replaced while the caller waits, the new file is locked instead. Raises
+    FileNotFoundError if the file does not exist.
     """
     while True:
-        # Network file systems lock only what is open for writing.
+        # Network file systems lock only files that are open for writing.
         fd = os.open(name, os.O_RDWR | OPEN_FILE, dir_fd=folder)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
@@ -129,9 +131,9 @@ def locked_file(folder: int, name: str) -> Iterator[int]:
 
 
 def move_into(folder: int, name: str, path: Path) -> None:
-    """Move the synced file at `path` to `name`; who does has to sync the folder.
+    """Move the synced file at `path` to `name`; the caller must sync the directory.
 
-    From another file system it is copied.
+    A file on another file system is copied and then deleted.
     """
     try:
         os.rename(path, name, dst_dir_fd=folder)
@@ -147,7 +149,9 @@ def move_into(folder: int, name: str, path: Path) -> None:
 
 
 def copy_into(folder: int, name: str, source: int) -> None:
-    """Copy the open file `source` to `name` in one step, so safely that it can be deleted."""
+    """Copy the open file `source` to `name` atomically, and sync it so the
+    source can be deleted.
+    """
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
     fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)
     with removed_on_failure(folder, temporary):
@@ -160,13 +164,13 @@ def copy_into(folder: int, name: str, source: int) -> None:
 
 
 def rename(folder: int, old: str, new: str) -> None:
-    """Rename within a directory, replacing what has the new name."""
+    """Rename a file within a directory, replacing any file with the new name."""
     os.rename(old, new, src_dir_fd=folder, dst_dir_fd=folder)
 
 
 @contextmanager
 def removed_on_failure(folder: int, temporary: str) -> Iterator[None]:
-    """Leave no temporary file behind when the block fails."""
+    """Remove the temporary file if the `with` block raises."""
     try:
         yield
     except BaseException:

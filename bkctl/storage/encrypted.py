@@ -1,4 +1,4 @@
-"""Files that are stored encrypted, read as if they were plain."""
+"""Decrypt stored files while they are read."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from bkctl.storage.base import RandomReader
 
 
 class DecryptingReader(RandomReader):
-    """The plain bytes of an encrypted file; closes `stored` with itself."""
+    """A reader of an encrypted file's plaintext. Closing it also closes `stored`."""
 
     def __init__(self, stored: RandomReader, cipher: Cipher, iv: bytes) -> None:
-        """Raise ValueError for what can be no IV."""
+        """Raise ValueError if `iv` is not a valid initialization vector."""
         self._stored, self._cipher, self._iv = stored, cipher, iv
         cipher.at(iv, 0)
 
     @property
     def size(self) -> int:
-        """The file's length in bytes, plain as stored."""
+        """The file's length in bytes, which is the same for plaintext and ciphertext."""
         return self._stored.size
 
     def read_at(self, offset: int, length: int) -> bytes:

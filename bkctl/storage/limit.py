@@ -1,12 +1,12 @@
-"""One rate for bytes on their way out, shared by all processes of a run.
+"""Limit the write rate with a token bucket that all processes of a run share.
 
-The bucket is a small file that every process maps to the same state:
+The bucket's state is a small file:
 
-    8 bytes   little-endian double: the monotonic time at which all bytes granted so far are paid
+    8 bytes   little-endian double: the monotonic time at which all granted bytes are paid for
 
-Whoever wants to send takes the file's lock, moves that time on by bytes / rate, lets go of the lock
-and sleeps until the time it found has come. Nothing is held while sleeping, and the kernel releases
-the lock of a process that is killed, so no death can stop the others.
+A sender locks the file, advances that time by bytes / rate, unlocks the file, and sleeps until that
+time. No lock is held during the sleep, and the kernel releases the lock of a killed process, so a
+crash cannot block the other processes.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _OPEN_STATE = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class RateLimit(Struct, frozen=True):
-    """What processes must agree on to share a rate; can be pickled.
+    """The picklable settings with which several processes share one rate limit.
 
-    `state` is a file on a local disk that the first of them makes, one for each run.
+    `state` is a file on a local disk, one per run. The first process creates it.
     """
 
     bytes_per_second: int
@@ -47,13 +47,15 @@ class RateLimit(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.bytes_per_second <= 0:
-            raise UsageError("a rate limit must be at least 1 byte a second; leave it out for none")
+            raise UsageError(
+                "the rate limit must be at least 1 byte per second; omit it for no limit"
+            )
 
 
 class TokenBucket:
-    """Grants bytes at a rate; what is not asked for within BURST_SECONDS is lost.
+    """A token bucket that grants bytes at a fixed rate and saves up at most BURST_SECONDS' worth.
 
-    May be used from several threads. All processes that share it must use the same clock.
+    It is thread-safe. All processes that share it must use the same clock.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class TokenBucket:
     ) -> None:
         self._limit, self._clock, self._sleep = limit, clock, sleep
         self._grant = max(1, int(limit.bytes_per_second * _GRANT_SECONDS))
-        # A file lock does not part the threads of one process.
+        # A file lock does not exclude other threads of the same process.
         self._threads = threading.Lock()
         try:
             self._fd = os.open(limit.state, _OPEN_STATE, 0o600)
@@ -72,7 +74,7 @@ class TokenBucket:
             raise self._failure(e) from e
 
     def take(self, nbytes: int) -> None:
-        """Return when `nbytes` may be sent. Raises StorageError if the shared state is gone."""
+        """Wait until `nbytes` may be sent. Raises StorageError if the state file is unusable."""
         while nbytes > 0:
             # In small steps, so that a large request does not make the others wait for all of it.
             step = min(nbytes, self._grant)
@@ -101,25 +103,25 @@ class TokenBucket:
         state = os.pread(self._fd, _STATE.size, 0)
         if len(state) < _STATE.size:
             return now
-        # A time far ahead is from before a reboot, when the clock began anew.
+        # A time far in the future dates from before a reboot, which resets the monotonic clock.
         paid = float(_STATE.unpack(state)[0])
         return now if paid > now + _MAX_AHEAD_SECONDS else max(paid, now - BURST_SECONDS)
 
     def _failure(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self._limit.state}: the rate limit's state cannot be used ({reason_of(error)}); "
+            f"{self._limit.state}: cannot use the rate limit's state file ({reason_of(error)}); "
             "check the temporary directory"
         )
 
     def close(self) -> None:
-        """Let go of the state file; may be called twice."""
+        """Close the state file; may be called twice."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
 
 
 class ThrottledBody:
-    """A request's body that an HTTP client reads no faster than a bucket grants."""
+    """An HTTP request body that the client can read only as fast as the rate limit allows."""
 
     _STEP = 64 << 10
 
@@ -131,7 +133,7 @@ class ThrottledBody:
         return len(self._data)
 
     def read(self, size: int = -1) -> bytes:
-        """Give the next bytes, at most `size` or a small step of them, once they may be sent."""
+        """Wait for the rate limit, then return up to `size` bytes (all the rest if negative)."""
         size = len(self._data) if size < 0 else min(size, self._STEP)
         end = min(self._at + size, len(self._data))
         if end > self._granted:
@@ -143,11 +145,11 @@ class ThrottledBody:
         return piece
 
     def tell(self) -> int:
-        """Tell the position, as clients ask to send a body a second time."""
+        """Return the current position, which HTTP clients need in order to resend a body."""
         return self._at
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Move; bytes sent again are paid again."""
+        """Set the position. Bytes that are sent again count against the rate limit again."""
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: len(self._data)}[whence]
         self._at = self._granted = max(0, min(base + offset, len(self._data)))
         return self._at

@@ -1,12 +1,12 @@
-"""Objects as files below a directory.
+"""Store objects as files under a local directory.
 
     root/
       <folder>/<object>              the object's bytes, nothing else
-      <folder>/.bkctl-tmp-<random>   being written; left behind only by a kill
+      <folder>/.bkctl-tmp-<random>   being written; remains only if the process is killed
       <backup>/.bkctl-staging/       private: files that save_file will rename into place
 
-Every path is walked part by part through directory handles that refuse symbolic links, so no name
-and no link below the root leads out of it, not even one put there while a call is under way.
+Every path is opened one component at a time without following symbolic links. No name or link under
+the root can therefore lead outside it, even if the link is created during a call.
 """
 
 from __future__ import annotations
@@ -59,23 +59,23 @@ _NO_HARD_LINKS = frozenset(
 _DAY = 86400.0
 _TRIES = 10
 _CHECKS = {
-    errno.ENOSPC: "free space there or use another place",
-    errno.EDQUOT: "raise the quota, free space or use another place",
+    errno.ENOSPC: "free disk space or use another storage location",
+    errno.EDQUOT: "raise the quota, free disk space or use another storage location",
     errno.EACCES: "check the owner and permissions of the directory",
     errno.EPERM: "check the owner, permissions and attributes of the directory",
-    errno.EROFS: "mount the file system writable or use another place",
-    errno.ENOTDIR: "a part of the path is a file or a symbolic link, not a directory; move it away",
-    errno.ELOOP: "symbolic links are not followed there; replace it by what it points to",
-    errno.EISDIR: "a directory stands where the object belongs; move it away",
-    errno.ENAMETOOLONG: "the file system wants a shorter name or path",
+    errno.EROFS: "mount the file system writable or use another storage location",
+    errno.ENOTDIR: "a path component is a file or a symbolic link, not a directory; move it away",
+    errno.ELOOP: "symbolic links are not followed in the storage; replace the link with its target",
+    errno.EISDIR: "a directory has the object's name; move it away",
+    errno.ENAMETOOLONG: "the name is too long for the file system; use a shorter name or path",
     errno.EMFILE: "raise the limit of open files (ulimit -n)",
     errno.EIO: "the disk failed; see the kernel log",
-    errno.ESTALE: "the network file system went away; mount it again",
+    errno.ESTALE: "the network file system is no longer available; mount it again",
 }
 
 
 class LocalStorage(Storage):
-    """The files below `root`, which the first write makes if it is not there."""
+    """Storage in the local directory `root`, which the first write creates if necessary."""
 
     def __init__(self, root: Path) -> None:
         self._root = Path(os.path.abspath(root))
@@ -101,10 +101,11 @@ class LocalStorage(Storage):
         return _info(name, status) if stat.S_ISREG(status.st_mode) else None
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """The listing is taken at the first step, not piece by piece."""
+        """Yield the objects under `prefix`; the whole tree is read before the first is yielded."""
         folder = folder_parts(prefix)
         with self._reporting("cannot be listed", prefix):
-            # Sorted by whole names: "a-b/x" stands before "a/x", which no walk by folder gives.
+            # Sort by full name: "a-b/x" comes before "a/x", which a directory walk would not
+            # produce.
             found = sorted(self._walk(folder), key=lambda info: info.name)
         yield from (info for info in found if info.name > after)
 
@@ -143,7 +144,7 @@ class LocalStorage(Storage):
                     self.url,
                     name,
                     f"has {reader.size} bytes where at most {limit} are expected",
-                    "it is not what its name says",
+                    "the object is corrupt or was not written by bkctl or br",
                 )
             return reader.read_at(0, reader.size)
 
@@ -169,9 +170,9 @@ class LocalStorage(Storage):
                 rename(fd, temporary, leaf)
 
     def create(self, name: str, data: bytes) -> None:
-        """Without hard links, the object is empty for a moment before it is whole."""
+        """Create an object exclusively. Without hard links, it is briefly visible as empty."""
         for _ in range(_TRIES):
-            # Whoever removes the last object of a folder removes that, too, perhaps just now.
+            # Another process that deletes a directory's last object may be removing the directory.
             with suppress(NotFoundError):
                 self._create(name, data)
                 return
@@ -199,10 +200,10 @@ class LocalStorage(Storage):
         rename(fd, temporary, leaf)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """A lock on the file, which no rename passes on, keeps callers apart."""
+        """Replace or remove an object if its content is `old`, under a lock on the old file."""
         check_name(name)
         *folder, leaf = name.split("/")
-        with self._reporting("cannot be exchanged", name):
+        with self._reporting("cannot be replaced or removed", name):
             try:
                 with self._folder(folder) as fd, locked_file(fd, leaf) as file:
                     if os.pread(file, len(old) + 1, 0) != old:
@@ -220,16 +221,16 @@ class LocalStorage(Storage):
             self._remove_empty(folder)
 
     def save_file(self, name: str, path: Path) -> None:
-        """From another file system the file is copied first, then deleted."""
+        """Move a file into the storage, or copy and delete it if it is on another file system."""
         with self._publishing(name, f"cannot be saved from {path}") as (fd, leaf):
             self._sync(name, path)
             move_into(fd, leaf, path)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Files are synced beside each other, and the folder once for all."""
+        """Move files into the storage, syncing them concurrently and the directory only once."""
         names = [f"{folder}/{leaf}" for leaf in files]
         with self._publishing(names[0], f"cannot be saved in {folder}") as (fd, _):
-            # A file system writes down in one go what many ask for at a time.
+            # The file system can combine concurrent syncs into one write.
             side_by_side(lambda each: self._sync(*each), zip(names, files.values(), strict=True))
             for name, (leaf, path) in zip(names, files.items(), strict=True):
                 check_name(name)
@@ -237,24 +238,29 @@ class LocalStorage(Storage):
                     move_into(fd, leaf, path)
 
     def _sync(self, name: str, path: Path) -> None:
-        """Have a file that is to be saved on stable storage."""
+        """Sync the local file at `path` to disk before it is stored as `name`."""
         with self._reporting(f"cannot be saved from {path}", name):
             source = os.open(path, OPEN_FILE)
             try:
                 if not stat.S_ISREG(os.fstat(source).st_mode):
-                    raise failure(self.url, name, f"{path} is not a regular file", "save a file")
+                    raise failure(
+                        self.url,
+                        name,
+                        f"{path} is not a regular file",
+                        "only regular files can be stored",
+                    )
                 os.fsync(source)
             finally:
                 os.close(source)
 
     def staging_dir(self, backup_name: str) -> Path:
-        """It is `<root>/<backup_name>/.bkctl-staging`, for the owner's eyes only.
+        """Create and return `<root>/<backup_name>/.bkctl-staging`, accessible only to its owner.
 
-        What has the name is removed first, as it need not be what a run of ours left there.
+        Anything that already has this name is removed first, because bkctl may not have created it.
         """
         check_name(backup_name)
         with (
-            self._reporting("cannot be made", f"{backup_name}/{STAGING_FOLDER}"),
+            self._reporting("cannot be created", f"{backup_name}/{STAGING_FOLDER}"),
             self._folder(backup_name.split("/"), create=True) as fd,
         ):
             remove_tree(fd, STAGING_FOLDER)
@@ -281,11 +287,11 @@ class LocalStorage(Storage):
             self._remove_empty(parts)
 
     def delete(self, name: str) -> None:
-        """Folders that this leaves empty go too."""
+        """Delete an object and any directories that become empty."""
         self.delete_all((name,))
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """What is in one folder is made durable together."""
+        """Delete objects, syncing each directory only once."""
         by_folder: dict[str, list[str]] = {}
         for name in names:
             check_name(name)
@@ -307,7 +313,7 @@ class LocalStorage(Storage):
                 with self._folder(folder) as fd:
                     self._maker.remove_child(fd, leaf)
             except OSError:
-                # Not empty, or someone else's business: an empty folder more does no harm.
+                # The directory is not empty or not removable. An extra empty directory is harmless.
                 return
 
     @contextmanager
@@ -319,7 +325,7 @@ class LocalStorage(Storage):
 
     @contextmanager
     def _publishing(self, name: str, what: str) -> Iterator[tuple[int, str]]:
-        """Give the object's folder, made if need be, and its last part; make the change durable."""
+        """Yield the object's directory (created if necessary) and base name, then sync it."""
         check_name(name)
         *folder, leaf = name.split("/")
         with self._reporting(what, name), self._folder(folder, create=True) as fd:
@@ -354,7 +360,7 @@ def _is_listed(parts: tuple[str, ...]) -> bool:
 
 
 def _is_old(folder: int, leaf: str) -> bool:
-    # Others may be at work in the root, but none of them for that long on one small file.
+    # Other runs may be writing in the root, but none takes a day for one small file.
     return os.stat(leaf, dir_fd=folder, follow_symlinks=False).st_mtime < time.time() - _DAY
 
 
@@ -372,7 +378,7 @@ def _info(name: str, status: os.stat_result) -> ObjectInfo:
 
 
 class LocalReader(RandomReader):
-    """Reads parts of one file of a LocalStorage."""
+    """A reader of byte ranges of one file in a LocalStorage."""
 
     def __init__(self, url: str, name: str, fd: int, size: int) -> None:
         self._url, self._name, self._fd, self._size = url, name, fd, size
@@ -384,7 +390,9 @@ class LocalReader(RandomReader):
 
     def read_at(self, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
-            raise ValueError(f"read of {length} bytes at {offset}")
+            raise ValueError(
+                f"cannot read {length} bytes at offset {offset}: neither may be negative"
+            )
         length = min(length, max(self._size - offset, 0))
         pieces = []
         try:
@@ -403,8 +411,8 @@ class LocalReader(RandomReader):
 
 
 def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
-    """What failed of an object, why, and what to check."""
+    """Convert an OSError into a StorageError that names the object, the cause and a remedy."""
     code = error.errno or 0
     check = _CHECKS.get(code, "check the path and the file system")
-    told = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
-    return NotFoundError(str(told)) if code == errno.ENOENT else told
+    storage_error = failure(url, name, f"{what} ({os.strerror(code) if code else error})", check)
+    return NotFoundError(str(storage_error)) if code == errno.ENOENT else storage_error

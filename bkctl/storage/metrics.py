@@ -1,4 +1,4 @@
-"""Counts what a storage does: calls, failures, retries, bytes and seconds, by operation."""
+"""Count a storage's calls, failures, retries, bytes and seconds by operation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Metrics:
-    """Counts that several threads add to; a snapshot can be pickled and added elsewhere."""
+    """Thread-safe operation counters. A snapshot can be pickled and added in another process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -31,18 +31,18 @@ class Metrics:
                 self._counts[more.operation] = known.plus(more)
 
     def snapshot(self) -> tuple[OperationCounts, ...]:
-        """Give the counts so far, sorted by operation."""
+        """Return the current counts, sorted by operation."""
         with self._lock:
             return tuple(self._counts[operation] for operation in sorted(self._counts))
 
     def take(self) -> tuple[OperationCounts, ...]:
-        """Give the counts so far, and begin at nothing again."""
+        """Return the current counts and reset them to zero."""
         with self._lock:
             counts, self._counts = self._counts, {}
         return tuple(counts[operation] for operation in sorted(counts))
 
     def count_retry(self, operation: str, error: StorageError) -> None:
-        """Count one retry; fits RetryStorage's `on_retry`."""
+        """Count one retry. The signature matches RetryStorage's `on_retry` callback."""
         del error
         self.add([OperationCounts(operation, retries=1)])
 
@@ -57,7 +57,7 @@ class MetricsStorage(WrappedStorage):
         self._metrics, self._clock = metrics, clock
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Make a call of the inner storage, and count it; bytes that it gives were received."""
+        """Run and count one call of the inner storage; a bytes result counts as bytes received."""
         with self._counted(operation, sent, calls) as received:
             result = attempt()
             if isinstance(result, bytes):
@@ -66,30 +66,32 @@ class MetricsStorage(WrappedStorage):
 
     @contextmanager
     def _counted(self, operation: str, sent: int, calls: int) -> Iterator[list[int]]:
-        """Count the block as calls; lengths put into the list it is given are received bytes."""
+        """Count the `with` block as `calls` calls, and yield a list for the
+        received byte counts.
+        """
         received: list[int] = []
         failures = 0
-        begun = self._clock()
+        started_at = self._clock()
         try:
             yield received
         except NotFoundError:
             raise
         except GeneratorExit:
-            # A listing whose reader had enough.
+            # The caller stopped reading a listing early, which is not a failure.
             raise
         except BaseException:
             failures, sent = 1, 0
             raise
         finally:
-            seconds = self._clock() - begun
+            seconds = self._clock() - started_at
             counts = OperationCounts(operation, calls, failures, 0, sent, sum(received), seconds)
             self._metrics.add([counts])
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """The seconds are those until the listing's end."""
+        """Yield the objects under `prefix`, and count the time until the listing ends."""
         with self._counted("list", 0, 1):
             yield from self._inner.list(prefix, after)
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Counted as one call."""
+        """Delete the objects, and count that as one call."""
         self.call("delete", lambda: self._inner.delete_all(names))

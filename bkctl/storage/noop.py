@@ -1,4 +1,4 @@
-"""A storage that throws everything away, to measure a backup without its destination."""
+"""Discard all writes, so that a backup's speed can be measured without its destination."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bkctl.storage.base import (
 
 
 class NoopStorage(Storage):
-    """Takes any object and holds none."""
+    """A storage that accepts every write and stores nothing."""
 
     @property
     def url(self) -> str:
@@ -31,17 +31,17 @@ class NoopStorage(Storage):
         return True
 
     def stat(self, name: str) -> ObjectInfo | None:
-        """Find nothing."""
+        """Return None, because nothing is stored here."""
         check_name(name)
         return None
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """List nothing."""
+        """Yield no objects, because nothing is stored here."""
         folder_parts(prefix)
         return iter(())
 
     def list_folders(self, prefix: str = "") -> tuple[str, ...]:
-        """List nothing."""
+        """Return no directories, because nothing is stored here."""
         folder_parts(prefix)
         return ()
 
@@ -60,7 +60,7 @@ class NoopStorage(Storage):
         check_name(name)
 
     def create(self, name: str, data: bytes) -> None:
-        """Discard `data`; nothing is ever in the way."""
+        """Discard `data`; the name never conflicts with an existing object."""
         check_name(name)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:

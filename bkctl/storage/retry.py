@@ -1,8 +1,8 @@
-"""A storage that tries again: the one retry policy of all storages behind a network.
+"""Retry failed storage calls, with one policy for all network storages.
 
-What may pass (TransientError) is tried again after growing, randomly shortened pauses until a
-deadline; everything else is final at once. A call that gets further each time, such as the upload
-of a large file, may take as long as it needs: the deadline counts time without progress.
+A TransientError is retried with exponential backoff and jitter until a deadline; every other error
+is raised immediately. The deadline counts only time without progress, so a call that gets further
+on each attempt, such as a large upload, may take as long as it needs.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ T = TypeVar("T")
 
 
 class RetryPolicy(Struct, frozen=True):
-    """How long to go on, in seconds.
+    """Retry deadlines and delays, in seconds.
 
-    `deadline` is for one call, without progress; `start_deadline` takes its place until the storage
-    has answered once, as a wrong URL should not take minutes to be told. That it is busy is an
-    answer, too, and it may say how long to wait. Pauses start at
-    `first_delay`, double up to `max_delay`, and are shortened at random by up to a half.
+    `deadline` is how long one call may go without progress. The shorter `start_deadline` applies
+    until the storage has responded once, so that a wrong URL is reported quickly. A "busy" response
+    counts as a response, and may specify how long to wait. Delays start at `first_delay`, double up
+    to `max_delay`, and are randomly shortened by up to half.
     """
 
     deadline: float = 300.0
@@ -47,8 +47,10 @@ class RetryPolicy(Struct, frozen=True):
     max_delay: float = 16.0
 
     def delay(self, failures: int, chance: float) -> float:
-        """The pause after that many failures in a row (from 1); `chance` lies in [0, 1)."""
-        # The exponent's bound keeps the power a number of sane size.
+        """Return the delay after `failures` (1 or more) consecutive failures; `chance` is in [0,
+        1).
+        """
+        # Limit the exponent so that the power cannot overflow.
         full = min(self.max_delay, self.first_delay * 2.0 ** min(failures - 1, 32))
         return full * (1 - chance / 2)
 
@@ -58,10 +60,10 @@ def _ignore(operation: str, error: StorageError) -> None:
 
 
 class RetryStorage(WrappedStorage):
-    """Wraps a storage; each call is repeated as the policy says.
+    """A storage wrapper that retries each call according to a RetryPolicy.
 
-    `on_retry` is told the operation and the error before each further try. A call that gives up
-    raises a StorageError that adds to the last error how often and how long it was tried.
+    `on_retry` is called with the operation and the error before each retry. When a call gives up,
+    it raises a StorageError with the last error, the number of attempts and the time spent.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class RetryStorage(WrappedStorage):
         self.has_answered = False
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Make one call of the inner storage, as often as it takes."""
+        """Run one call of the inner storage, retrying transient errors until the deadline."""
         tries = _Tries(self, operation)
         while True:
             try:
@@ -96,7 +98,7 @@ class RetryStorage(WrappedStorage):
                 return result
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """A listing that is cut goes on after the last object given."""
+        """Yield the objects under `prefix`, resuming after the last one if the listing fails."""
         tries = _Tries(self, "list")
         while True:
             try:
@@ -111,15 +113,16 @@ class RetryStorage(WrappedStorage):
                 return
 
     def create(self, name: str, data: bytes) -> None:
-        """Create an object unless it is there.
+        """Create an object unless it already exists.
 
-        An object that is found after an attempt of ours failed without a clear answer is taken for
-        ours if its content is: callers that contend for a name must write different content.
+        If an attempt fails with an unknown outcome and the retry finds an object with the same
+        content, the call succeeds. Callers that compete for a name must therefore write different
+        content.
         """
         self._create(name, data, self._inner.create)
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """Attempts that fail without a clear answer count as for `create`."""
+        """Create a retained object, handling attempts with an unknown outcome as `create` does."""
         self._create(name, data, self._inner.create_retained)
 
     def _create(self, name: str, data: bytes, create: Callable[[str, bytes], None]) -> None:
@@ -130,7 +133,7 @@ class RetryStorage(WrappedStorage):
             try:
                 create(name, data)
             except AlreadyExistsError:
-                if not is_ambiguous or not self._holds(name, data):
+                if not is_ambiguous or not self._has_content(name, data):
                     raise
             except TransientError:
                 is_ambiguous = True
@@ -139,10 +142,10 @@ class RetryStorage(WrappedStorage):
         self.call("create", attempt)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Change an object if it has the content that is expected.
+        """Replace or remove an object if it has the expected content.
 
-        What is found after an attempt of ours failed without a clear answer is taken for ours if
-        it is what we wanted there.
+        If an attempt fails with an unknown outcome and the retry finds the intended result, the
+        call succeeds.
         """
         is_ambiguous = False
 
@@ -151,7 +154,7 @@ class RetryStorage(WrappedStorage):
             try:
                 self._inner.exchange(name, old, new)
             except ChangedError:
-                if not is_ambiguous or not self._is_made(name, new):
+                if not is_ambiguous or not self._is_applied(name, new):
                     raise
             except TransientError:
                 is_ambiguous = True
@@ -159,20 +162,20 @@ class RetryStorage(WrappedStorage):
 
         self.call("exchange", attempt)
 
-    def _is_made(self, name: str, new: bytes | None) -> bool:
-        return self._inner.stat(name) is None if new is None else self._holds(name, new)
+    def _is_applied(self, name: str, new: bytes | None) -> bool:
+        return self._inner.stat(name) is None if new is None else self._has_content(name, new)
 
-    def _holds(self, name: str, data: bytes) -> bool:
+    def _has_content(self, name: str, data: bytes) -> bool:
         try:
             return self._inner.read(name, len(data)) == data
         except TransientError:
             raise
         except StorageError:
-            # Longer than ours, or already gone.
+            # The object is longer than `data`, or has been deleted.
             return False
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Delete by as few requests as it takes, and what those leave one by one."""
+        """Delete objects in batches, then individually delete those that the batches missed."""
         at_once = self._inner.deletes_at_once
         if not at_once:
             super().delete_all(names)
@@ -185,7 +188,7 @@ class RetryStorage(WrappedStorage):
         super().delete_all(chain.from_iterable(left))
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Save several at a time, each tried again by itself."""
+        """Save several files concurrently, retrying each one separately."""
 
         def save(name: str) -> None:
             file = {name: files[name]}
@@ -195,7 +198,7 @@ class RetryStorage(WrappedStorage):
 
 
 class _Tries:
-    """The tries of one call: pauses between them, gives up at the deadline."""
+    """The retry state of one call, which waits between attempts and gives up at the deadline."""
 
     def __init__(self, storage: RetryStorage, operation: str) -> None:
         self._storage, self._operation = storage, operation
@@ -203,13 +206,13 @@ class _Tries:
         self._since = self._began = storage.clock()
 
     def progressed(self) -> None:
-        """Start counting anew."""
+        """Reset the failure count and the deadline."""
         self._storage.has_answered = True
         self._failures = 0
         self._since = self._began = self._storage.clock()
 
     def failed(self, error: TransientError) -> None:
-        """Wait before the next try, or raise the error as final."""
+        """Wait before the next attempt, or raise StorageError if it would miss the deadline."""
         storage, policy = self._storage, self._storage.policy
         now = storage.clock()
         took = now - self._began

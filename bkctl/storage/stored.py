@@ -1,7 +1,7 @@
-"""An object that is read in pieces, so that its size costs no memory, and that is hashed meanwhile.
+"""Read an object in chunks with bounded memory, and hash it along the way.
 
-Services keep a checksum of whole objects. Whoever reads one in pieces to its end has it compared
-here, as a whole read has.
+Cloud services store a checksum only for an entire object. When an object is read to its end in
+chunks, this module verifies that checksum, as a single complete read would.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from bkctl.codec.stream import CHUNK, ByteStream, ReadAt, read_bytes
 from bkctl.errors import CorruptionError
 from bkctl.storage.base import RandomReader, Storage, failure
 
-# Most descriptions are smaller, and so are read in one request.
+# Most backup metadata is smaller than this, and so is read in one request.
 _USUAL = 256 << 10
 
 
 class StoredObject:
-    """One object of `size` bytes; a small one is read once, however often it is gone through."""
+    """An object of `size` bytes that is read in chunks. A small one is fetched once and cached."""
 
     def __init__(self, read_at: ReadAt, size: int) -> None:
         self._read_at, self.size = read_at, size
@@ -30,15 +30,15 @@ class StoredObject:
 
     @classmethod
     def of_bytes(cls, data: bytes) -> StoredObject:
-        """An object whose bytes are in memory."""
+        """Wrap bytes that are already in memory."""
         return cls(read_bytes(data), len(data))
 
     def whole(self) -> ByteStream:
-        """All of it, to be gone through once; hashed as it is read."""
+        """Return the single-use stream of the entire object, which is hashed as it is read."""
         return self._stream
 
     def part(self, start: int, end: int) -> ByteStream:
-        """The bytes `[start, end)`, another time."""
+        """Return a new stream of the bytes `[start, end)`, which does not affect the hash."""
         return ByteStream(self._read_once, start, end)
 
     def read_at(self, offset: int, length: int) -> bytes:
@@ -46,7 +46,7 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """The hash of all of it; what `whole` has not come to yet is read now."""
+        """Return the object's SHA-256, first reading whatever the `whole` stream has not read."""
         self._stream.read_on()
         return self._hash.digest()
 
@@ -60,10 +60,11 @@ class StoredObject:
 
 @contextmanager
 def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObject]:
-    """Open an object to be read in pieces; one of more than `limit` bytes is a CorruptionError.
+    """Open an object for reading in chunks.
 
-    What was read wholly is compared with the service's checksum at the end of the block. Raises
-    NotFoundError, StorageError.
+    If the object was read completely, it is verified against the service's checksum when the `with`
+    block ends. Raises CorruptionError if it is larger than `limit` bytes, NotFoundError if it does
+    not exist, and StorageError for other failures.
     """
     with storage.open_end(name, _USUAL) as reader:
         if reader.size > limit:
@@ -75,7 +76,7 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
         try:
             yield stored
         except CorruptionError:
-            # What is wrong may have come about on the way.
+            # The corruption may have happened in transit rather than in the stored object.
             stored.whole().read_on()
             checked.compare(storage, name)
             raise
@@ -83,7 +84,7 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
 
 
 class _Checked:
-    """Sums up what is read of an object in order, where its service keeps a checksum."""
+    """A reader that computes the CRC-32C of sequential reads, if the service stores a checksum."""
 
     def __init__(self, reader: RandomReader) -> None:
         self._reader = reader
@@ -97,8 +98,8 @@ class _Checked:
         return data
 
     def compare(self, storage: Storage, name: str) -> None:
-        """Raise StorageError where all was read, and is not what the service has."""
+        """Raise StorageError if the object was read completely and its checksum does not match."""
         known = self._reader.crc32c
         if known is not None and self._summed == self._reader.size and self._crc32c != known:
-            what = "came damaged (its checksum is wrong)"
+            what = "was corrupted during download (checksum mismatch)"
             raise failure(storage.url, name, what, "try again, and check the network")

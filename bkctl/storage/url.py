@@ -1,13 +1,13 @@
-"""Storage URLs: what a user writes, what may be shown of it, and how it is opened.
+"""Parse storage URLs, mask their secrets for display, and open them.
 
     /path, path                    a local directory, taken literally
     local:///path  file:///path    the same; %XX escapes are decoded
     gcs://bucket/prefix?option=…   Google Cloud Storage (also gs://)
-    s3://bucket/prefix?option=…    S3 and what speaks its protocol
+    s3://bucket/prefix?option=…    S3 and compatible services
     azblob://container/prefix?…    Azure Blob Storage (also azure://)
-    noop://                        throws everything away
+    noop://                        discards all writes
 
-Options ride in the query under br's names; `_` and `-` mean the same there.
+Options are query parameters with br's names, in which `_` and `-` are equivalent.
 """
 
 from __future__ import annotations
@@ -73,15 +73,15 @@ _OPTIONS: dict[str, frozenset[str]] = {
 _KNOWN = "a path, local://, gcs:// (gs://), s3://, azblob:// (azure://) and noop://"
 _SECRET = re.compile(r"credential|key|secret|token|password|passphrase|auth", re.I)
 _ARCHIVES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
-"""Classes of S3 whose objects have to be brought back before they can be read."""
+"""The S3 storage classes whose objects must be restored before they can be read."""
 
 _NEAR = 0.75
-"""How alike two names are of which one is the other, mistyped."""
+"""The similarity above which an unknown option is treated as a typo for a known one."""
 
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,221}")
 
-# Cloud backends bring heavy clients, so each module is imported when it is first asked for. It
-# offers `open_storage(spec: StorageSpec) -> Storage`.
+# Cloud client libraries are slow to import, so each backend is imported on first use. Each provides
+# `open_storage(spec: StorageSpec) -> Storage`.
 _BACKENDS = {
     "gcs": "bkctl.storage.gcs.backend",
     "s3": "bkctl.storage.s3.backend",
@@ -95,14 +95,16 @@ _LIBRARIES = {
 
 
 class StorageSpec(Struct, frozen=True):
-    """A parsed storage URL; can be pickled and sent to workers, unlike a Storage.
+    """A parsed storage URL. Unlike a Storage, it can be pickled and sent to workers.
 
-    `path` is the absolute directory of `local`; `bucket` and `prefix` (without slashes at its
-    ends) are those of a cloud. `options` are sorted pairs, names as br writes them; their values
-    may be secret, and neither str() nor repr() shows those. `rate_limit` is no part of the URL: the
-    caller sets it with msgspec.structs.replace. `passed_over` names options that are unknown, as br
-    passes over them. `meta_cipher` is not part of the URL either: it is the key for backups whose
-    metadata br encrypted, which even a listing of the repository needs.
+    `path` is the absolute directory of a local storage. `bucket` and `prefix` (without leading or
+    trailing slashes) locate a cloud storage. `options` are sorted (name, value) pairs with br's
+    names; str() and repr() mask secret values. `passed_over` lists the unknown options, which are
+    ignored as in br.
+
+    Two fields do not come from the URL, and the caller sets them with msgspec.structs.replace:
+    `rate_limit`, and `meta_cipher`, the key for backups whose metadata br encrypted. Even listing
+    the repository needs that key.
     """
 
     scheme: str
@@ -116,7 +118,7 @@ class StorageSpec(Struct, frozen=True):
 
     @property
     def display(self) -> str:
-        """The URL with every secret masked, for people, logs and reports."""
+        """The URL with every secret masked, for messages, logs and reports."""
         if self.scheme == "noop":
             return "noop://"
         if self.scheme == "local":
@@ -127,11 +129,11 @@ class StorageSpec(Struct, frozen=True):
 
     @property
     def is_archive(self) -> bool:
-        """Whether files go into a class that cannot be read at once."""
+        """Whether files go to an archive storage class, which cannot be read immediately."""
         return (self.option("storage-class") or "").upper() in _ARCHIVES
 
     def option(self, name: str) -> str | None:
-        """Give an option's value, None if the URL has none of that name."""
+        """Return the value of a URL option, or None if it is not set."""
         return dict(self.options).get(name)
 
     def __str__(self) -> str:
@@ -141,38 +143,52 @@ class StorageSpec(Struct, frozen=True):
         return f"StorageSpec({self.display!r})"
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        # msgspec's own would give rich every field.
+        # msgspec's default would expose every field to rich, including secrets.
         return [("url", self.display)]
 
 
 def parse_storage(url: str) -> StorageSpec:
-    """Read a storage URL or path; touches nothing. Raises UsageError, in which no secret shows."""
+    """Parse a storage URL or path without accessing it. Raises UsageError, with secrets masked."""
     if not url:
-        raise UsageError("the storage URL is empty; give a path or a URL such as local:///backups")
+        raise UsageError(
+            "the storage URL is empty; specify a path or a URL such as local:///backups"
+        )
     if not url.isprintable():
-        raise _refusal(url, "holds unprintable characters")
+        raise _refusal(url, "contains unprintable characters")
     if "://" not in url:
         if re.match(r"(local|file|gcs|gs|s3|ks3|azblob|azure|noop):", url, re.I):
-            raise _refusal(url, "lacks the two slashes of a URL; for a path of that name write ./")
+            raise _refusal(
+                url,
+                (
+                    "is missing the two slashes after its scheme; if it is a local path, start "
+                    "it with ./"
+                ),
+            )
         return StorageSpec("local", path=os.path.abspath(url))
     try:
         parts = urlsplit(url)
         location = unquote(parts.path, errors="strict")
-        # Secrets of S3 have pluses, which br's users write as they are.
+        # S3 secrets contain plus signs, which br users write unescaped.
         query = parts.query.replace("+", "%2B")
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
     except ValueError:
         # The exception's own text may quote any part of the URL.
-        raise _refusal(url, "is no valid URL; write special characters as %XX") from None
+        raise _refusal(url, "is not a valid URL; write special characters as %XX") from None
     scheme = _ALIASES.get(parts.scheme, parts.scheme)
     if scheme not in _OPTIONS:
-        raise _refusal(url, f"has an unknown scheme; known are {_KNOWN}")
+        raise _refusal(url, f"has an unknown scheme; the supported forms are {_KNOWN}")
     if "@" in parts.netloc:
-        raise _refusal(url, "carries a user or password, which would be ignored; use options")
+        raise _refusal(
+            url,
+            (
+                "contains a user or password, which would be ignored; pass credentials as URL "
+                "options"
+            ),
+        )
     if parts.fragment or url.endswith("#"):
-        raise _refusal(url, "holds a '#'; write it as %23")
+        raise _refusal(url, "contains a '#'; write it as %23")
     if not location.isprintable():
-        raise _refusal(url, "holds unprintable characters")
+        raise _refusal(url, "contains unprintable characters")
     options, others = _options(url, scheme, pairs)
     if scheme == "local":
         return StorageSpec("local", _local_path(url, parts, location), passed_over=others)
@@ -185,11 +201,11 @@ def parse_storage(url: str) -> StorageSpec:
 
 
 def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
-    """Open the storage of a parsed URL; a local root need not exist yet.
+    """Open the storage for a parsed URL; a local root directory need not exist yet.
 
-    Storages behind a network try again what may pass, and send no faster than `rate_limit`. With
-    `metrics`, all calls are counted there. Raises UsageError for a kind that this installation
-    cannot open, StorageError where opening a cloud's client fails.
+    Network storages retry transient errors and obey `rate_limit`. If `metrics` is passed, all calls
+    are counted in it. Raises UsageError if the backend's libraries are not installed, and
+    StorageError if the cloud client cannot be created.
     """
     storage = _open(spec)
     if metrics is not None:
@@ -201,14 +217,14 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
 
 
 class OpenedStorage:
-    """The storage that was asked for last, kept open for who asks for the same again."""
+    """A cache that keeps the most recently requested storage open."""
 
     def __init__(self) -> None:
         self._spec: StorageSpec | None = None
         self._storage: Storage | None = None
 
     def get(self, spec: StorageSpec) -> Storage:
-        """The storage of `spec`; another one is closed. Raises what `open_storage` raises."""
+        """Return the storage for `spec`, closing any other cached one. Raises as `open_storage`."""
         if self._storage is None or self._spec != spec:
             if self._storage is not None:
                 self._storage.close()
@@ -218,19 +234,19 @@ class OpenedStorage:
 
 
 def load_backend(spec: StorageSpec) -> None:
-    """Load what `open_storage` needs for `spec`, so that processes forked later find it loaded.
+    """Import the backend for `spec` now, so that processes forked later need not import it.
 
-    Says nothing where that fails: `open_storage` does.
+    Import errors are ignored here; `open_storage` reports them.
     """
     if spec.scheme in _BACKENDS:
         _is_available(spec.scheme)
 
 
 def writer_bucket(spec: StorageSpec) -> TokenBucket | None:
-    """Give what the maker of files must take from as they grow, or None.
+    """Return the token bucket that limits writing local files, or None if none is needed.
 
-    Where saving a file is a move, its bytes are on their way when they are written; where it is
-    sent, the storage holds to the limit itself.
+    For local storage, saving a file is only a rename, so the rate limit must apply while the file
+    is written. Cloud storages apply the limit themselves during the upload.
     """
     if spec.rate_limit is None or spec.scheme in _BACKENDS:
         return None
@@ -255,22 +271,22 @@ def _open(spec: StorageSpec) -> Storage:
 def _options(
     url: str, scheme: str, pairs: list[tuple[str, str]]
 ) -> tuple[tuple[tuple[str, str], ...], tuple[str, ...]]:
-    """The options that count, and the names of the others."""
+    """Return the valid options, sorted, and the names of the unknown options that are ignored."""
     options: dict[str, str] = {}
     others: list[str] = []
     for written, value in pairs:
         name = written.lower().replace("_", "-")
         if name not in _OPTIONS[scheme]:
             if any(name in known for known in _OPTIONS.values()):
-                raise _refusal(url, f"has the option {name}, which is none of {scheme}://")
+                raise _refusal(url, f"has the option {name}, which {scheme}:// does not support")
             if near := get_close_matches(name, _OPTIONS[scheme], 1, _NEAR):
                 raise _refusal(url, f"has an unknown option; did you mean {near[0]}?")
-            # What does not look like a name may be the rest of a secret.
+            # Text that does not look like an option name may be the rest of a secret.
             is_name = re.fullmatch(r"[\w-]{1,40}", written, re.ASCII)
             others.append(written if is_name else MASK)
             continue
         if name in options:
-            raise _refusal(url, f"gives the option {name} twice")
+            raise _refusal(url, f"sets the option {name} twice")
         if not value.isprintable():
             raise _refusal(url, f"has unprintable characters in the option {name}")
         options[name] = value
@@ -281,7 +297,7 @@ def _local_path(url: str, parts: SplitResult, location: str) -> str:
     if parts.netloc not in ("", "localhost"):
         raise _refusal(url, "names a host; a local path has three slashes, local:///path")
     if not location.startswith("/"):
-        raise _refusal(url, "names no directory; write local:///path")
+        raise _refusal(url, "does not name a directory; write local:///path")
     return os.path.abspath(location)
 
 
@@ -289,7 +305,7 @@ def _cloud(
     url: str, scheme: str, bucket: str, location: str, options: tuple[tuple[str, str], ...]
 ) -> StorageSpec:
     if not _BUCKET.fullmatch(bucket):
-        raise _refusal(url, f"names no valid bucket; write {scheme}://bucket/prefix")
+        raise _refusal(url, f"does not name a valid bucket; write {scheme}://bucket/prefix")
     prefix = location.strip("/")
     if prefix:
         try:
@@ -300,7 +316,7 @@ def _cloud(
 
 
 def _refusal(url: str, why: str) -> UsageError:
-    # What is wrong may be a secret in the wrong place: no query, and nothing that may be userinfo.
+    # A malformed URL may have a secret anywhere, so omit the query and mask possible userinfo.
     shown = re.split(r"[?#]", _mask_userinfo(url), maxsplit=1)[0]
     return UsageError(f"storage URL {shown!a} {why}")
 

@@ -1,4 +1,4 @@
-"""A storage around another one: all that is done there goes through one method, `call`."""
+"""Provide the base class for storage wrappers, which route operations through `call`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class WrappedStorage(Storage):
-    """Does what the inner storage does; whoever goes on from here changes how it is asked."""
+    """A storage that delegates to another. Subclasses override `call` to intercept operations."""
 
     def __init__(self, inner: Storage) -> None:
         self._inner = inner
@@ -21,23 +21,20 @@ class WrappedStorage(Storage):
         return f"{type(self).__name__}({self._inner!r})"
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Make a call of the inner storage, or several in one; `sent` bytes go with it."""
+        """Run `attempt`, which makes `calls` calls to the inner storage and sends `sent` bytes."""
         del operation, sent, calls
         return attempt()
 
     @property
     def url(self) -> str:
-        """The inner storage's."""
         return self._inner.url
 
     @property
     def discards(self) -> bool:
-        """The inner storage's."""
         return self._inner.discards
 
     @property
     def retains(self) -> bool:
-        """The inner storage's."""
         return self._inner.retains
 
     def stat(self, name: str) -> ObjectInfo | None:
@@ -121,4 +118,4 @@ def _size_of(path: Path) -> int:
     try:
         return path.stat().st_size
     except OSError:
-        return 0  # the inner storage knows what to say about it
+        return 0  # the inner storage reports the error

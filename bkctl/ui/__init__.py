@@ -1,1 +1,1 @@
-"""What people see: progress, tables, JSON."""
+"""Present results to the user: progress, tables, JSON, HTML pages and metrics."""

@@ -1,5 +1,5 @@
-"""The messages of TiKV and br that bkctl reads and writes, generated from the .proto files here.
+"""Provide the TiKV and br protobuf messages that bkctl uses, generated from the .proto files.
 
-Package names, numbers and types are the field's own (kvproto, raft-rs). Fields that bkctl has no
-use for are left out, and skipped by readers.
+Package names, field numbers and types match upstream (kvproto, raft-rs). Fields that bkctl does not
+need are omitted, and are skipped when parsing.
 """

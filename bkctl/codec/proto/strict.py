@@ -1,7 +1,7 @@
-"""Reads protobuf messages that may be damaged: what does not fit is an error, not a missing field.
+"""Parse protobuf messages strictly, so that corruption is an error and not a missing field.
 
-Protobuf itself takes a known field of the wrong wire type for an unknown one and passes it over,
-so that a damaged record could seem to lack what it has.
+Protobuf treats a known field with the wrong wire type as unknown and skips it, which would make a
+corrupt record look like a valid one without that field.
 """
 
 from __future__ import annotations
@@ -18,38 +18,39 @@ _Message = TypeVar("_Message", bound=Message)
 
 
 def parse(kind: type[_Message], data: bytes) -> _Message:
-    """Read a message of `kind`; unknown fields, a newer TiKV's, are skipped.
+    """Parse a message of type `kind`, skipping unknown fields such as those of a newer TiKV.
 
-    Raises CorruptionError for bytes that are no message, or a field of the wrong wire type.
+    Raises CorruptionError if the bytes are not a valid message or a field has the wrong wire type.
     """
     message = kind()
     try:
         message.ParseFromString(data)
     except DecodeError:
         raise CorruptionError(
-            f"it is cut short or garbled, no {kind.DESCRIPTOR.name} can be read of it"
+            f"the data is truncated or corrupt, and cannot be parsed as a {kind.DESCRIPTOR.name} "
+            "message"
         ) from None
     _check_fields(message)
     return message
 
 
 def has_unknown_fields(message: Message) -> bool:
-    """Whether a message has, at its top, fields that its kind does not know."""
+    """Return whether a message has top-level fields that its type does not define."""
     return bool(len(UnknownFieldSet(message)))
 
 
 def _check_fields(message: Message) -> None:
-    """Raise CorruptionError for a known field that was passed over, here or in what is inside."""
+    """Raise CorruptionError if a known field was skipped in this message or a nested one."""
     fields: Any = message.DESCRIPTOR.fields_by_number
     unknown: Any = UnknownFieldSet(message)
-    for passed_over in unknown:
-        known: FieldDescriptor | None = fields.get(passed_over.field_number)
+    for skipped in unknown:
+        known: FieldDescriptor | None = fields.get(skipped.field_number)
         if known is not None:
             is_number = known.cpp_type not in (
                 FieldDescriptor.CPPTYPE_STRING,
                 FieldDescriptor.CPPTYPE_MESSAGE,
             )
-            what = "is no number" if is_number else "is a number"
+            what = "is not a number" if is_number else "is a number"
             raise CorruptionError(f"{message.DESCRIPTOR.name.lower()} {known.name} {what}")
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.GetOptions().map_entry:

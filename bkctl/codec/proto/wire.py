@@ -1,13 +1,13 @@
-"""Walks the fields of a protobuf message that may be larger than memory should hold.
+"""Iterate over the fields of a protobuf message that may be too large for memory.
 
     message    field ...
     field      varint: number << 3 | kind, then
     kind 0     varint
     kind 1     8 bytes
-    kind 2     varint length, so many bytes: bytes, a text, or a message of its own
+    kind 2     varint length, then that many bytes: bytes, a string or a nested message
     kind 5     4 bytes
 
-Groups (kinds 3 and 4) are not used by anything that is read here, and are refused.
+`kind` is the wire type. Groups (kinds 3 and 4) do not occur in these messages, and are rejected.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _MAX_NUMBER = (1 << 29) - 1
 
 
 class Field(Struct, frozen=True):
-    """One field; `is_bytes` tells the kind with a length.
+    """One protobuf field; `is_bytes` is true if it is length-delimited.
 
-    Of that kind the stream gives the content next: `size` bytes at the offset `start`. Of the other
-    ones `value` is the content as it is encoded.
+    A length-delimited field's content is next in the stream: `size` bytes at offset `start`. For
+    other fields, `value` is the encoded content.
     """
 
     key: int
@@ -44,26 +44,26 @@ class Field(Struct, frozen=True):
 
     @property
     def encoded(self) -> bytes:
-        """All of it but a content that the stream gives."""
+        """The field's encoding, without the content if it is length-delimited."""
         key = encode_uvarint(self.key)
         return key + (encode_uvarint(self.size) if self.is_bytes else self.value)
 
 
 def fields(stream: ByteStream, end: int) -> Iterator[Field]:
-    """Yield the fields up to the offset `end`, in order; what is not taken of one is passed over.
+    """Yield the fields up to offset `end` in order, skipping content that the caller leaves unread.
 
-    Raises CorruptionError for what is no message.
+    Raises CorruptionError if the bytes are not a valid message.
     """
     while stream.position < end:
         key = stream.varint()
         number, kind = key >> 3, key & 7
         if not 1 <= number <= _MAX_NUMBER:
-            raise CorruptionError(f"a field with the number {number}")
+            raise CorruptionError(f"invalid protobuf field number {number}")
         if kind == _BYTES:
             size = stream.varint()
             start = stream.position
             if start + size > end:
-                raise CorruptionError("a field runs past its message")
+                raise CorruptionError("a protobuf field runs past the end of its message")
             yield Field(key, True, b"", start, size)
             if (left := start + size - stream.position) > 0:
                 stream.skip(left)
@@ -72,6 +72,6 @@ def fields(stream: ByteStream, end: int) -> Iterator[Field]:
         elif kind in (_EIGHT_BYTES, _FOUR_BYTES):
             yield Field(key, False, stream.take(8 if kind == _EIGHT_BYTES else 4))
         else:
-            raise CorruptionError(f"a field of the kind {kind}")
+            raise CorruptionError(f"unsupported protobuf wire type {kind}")
     if stream.position > end:
-        raise CorruptionError("a field runs past its message")
+        raise CorruptionError("a protobuf field runs past the end of its message")

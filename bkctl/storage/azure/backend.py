@@ -1,8 +1,8 @@
-"""Azure Blob Storage, and emulators that speak its protocol.
+"""Store objects in Azure Blob Storage or an emulator.
 
-Bodies are sent with their MD5, which the service checks. Of an object in blocks it has no checksum
-of the whole, so a CRC-32C goes into the object's metadata, and whole reads are checked against it.
-The client's own retries are off: retry.py has the one policy.
+Request bodies are sent with their MD5, which the service verifies. It has no checksum for an entire
+blob made of blocks, so bkctl stores a CRC-32C in the blob's metadata and verifies complete reads
+against it. The client's retries are disabled in favour of retry.py.
 """
 
 from __future__ import annotations
@@ -55,15 +55,15 @@ from bkctl.storage.cloud.retention import COMPLIANCE, KEPT, Retention
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import StorageSpec
 
-# Names of metadata are identifiers there: no dashes.
+# Azure metadata names must be identifiers, so they cannot contain dashes.
 CRC32C_METADATA = "bkctl_crc32c"
 
-# Archived objects cannot be read, and a backup's are while it is taken.
+# Archived objects cannot be read, but a backup reads its own objects while it runs.
 _TIERS = {tier.value.lower(): tier for tier in StandardBlobTier if tier.value != "Archive"}
 _TRANSIENT_CODES = frozenset(
     {"InternalError", "OperationTimedOut", "ServerBusy", "ContainerBeingDeleted"}
 )
-# The client stumbles over an answer that lacks what every answer has.
+# The client raises these when a response is missing a required field.
 _DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
 _METADATA, _FOLDER = "metadata", "hdi_isfolder"
@@ -71,14 +71,14 @@ _CODE_CHECKS = {
     "AuthenticationFailed": _CREDENTIALS,
     "AuthorizationFailure": f"{_CREDENTIALS}; then the account's firewall",
     "AuthorizationPermissionMismatch": (
-        "give these credentials the role Storage Blob Data Contributor, or a SAS token that may "
-        "read, write, delete and list"
+        "grant these credentials the role Storage Blob Data Contributor, or use a SAS token that "
+        "may read, write, delete and list"
     ),
-    "BlobArchived": "bring it back to the tier Hot or Cool",
+    "BlobArchived": "rehydrate the blob to the tier Hot or Cool",
     "BlobImmutableDueToPolicy": KEPT,
     "ContainerNotFound": "check the container's name and the endpoint",
     "InvalidAuthenticationInfo": _CREDENTIALS,
-    "LeaseIdMissing": "somebody holds a lease on it; end that",
+    "LeaseIdMissing": "another client holds a lease on the blob; release or break the lease",
     "SnapshotsPresent": "delete its snapshots first",
 }
 
@@ -103,12 +103,12 @@ class AzureStorage(CloudStorage):
         super().__init__(spec)
         self._client = open_container(spec, self._take)
         self._open_tree = partial(open_container, spec, self._take, is_tree=True)
-        # Where listings were cut: by folder, the last key that came and what to go on with.
-        self._cut: dict[str, tuple[str, str]] = {}
-        self._told = [_METADATA]
+        # For each directory whose listing was interrupted: the last key and the continuation token.
+        self._interrupted_listings: dict[str, tuple[str, str]] = {}
+        self._listing_includes = [_METADATA]
 
     def put_options(self, crc: int, *, is_file: bool = True) -> dict[str, Any]:
-        """What goes with the request that makes an object of this CRC-32C."""
+        """Return the request options for creating an object with this CRC-32C."""
         metadata = {CRC32C_METADATA: base64.b64encode(crc.to_bytes(4, "big")).decode()}
         tier = self._tier if is_file else {}
         return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
@@ -130,24 +130,25 @@ class AzureStorage(CloudStorage):
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
     ) -> Iterator[ListingPage]:
-        last, token = self._cut.pop(folder, ("", ""))
+        last, token = self._interrupted_listings.pop(folder, ("", ""))
         if not start or start != last or delimiter:
-            # The service cannot begin at a name: what comes before `start` is left out later.
+            # The service cannot start a listing at a name, so names before `start` are skipped
+            # later.
             last = token = ""
         listed = (
             self._client.walk_blobs(folder, delimiter=delimiter)
             if delimiter
-            else self._client.list_blobs(folder, include=self._told)
+            else self._client.list_blobs(folder, include=self._listing_includes)
         )
         pages: Any = listed.by_page(token or None)
         while True:
             with self.reporting(prefix, "cannot be listed"):
                 try:
                     items = next(pages, None)
-                    page = None if items is None else _page_of(items)
+                    page = None if items is None else _to_listing_page(items)
                 except AzureError:
                     if last and pages.continuation_token:
-                        self._cut[folder] = last, pages.continuation_token
+                        self._interrupted_listings[folder] = last, pages.continuation_token
                     raise
             if page is None:
                 return
@@ -156,16 +157,16 @@ class AzureStorage(CloudStorage):
                 return
             for key, _ in page.objects:
                 if key <= last:
-                    raise damaged(self.url, prefix, "was listed in disorder")
+                    raise damaged(self.url, prefix, "the service returned the listing out of order")
                 last = key
             yield page
 
     def _sorted(self, prefix: str, page: ListingPage, others: Iterator[Any]) -> ListingPage:
-        """The rest of a listing in the order of names, as a tree's comes folder by folder."""
+        """Read the rest of a listing and sort it, as hierarchical namespaces list by directory."""
         objects = list(page.objects)
         with self.reporting(prefix, "cannot be listed"):
             for items in others:
-                objects += _page_of(items).objects
+                objects += _to_listing_page(items).objects
         return ListingPage(tuple(sorted(objects, key=itemgetter(0))))
 
     def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
@@ -186,13 +187,14 @@ class AzureStorage(CloudStorage):
                     raise not_found(self.url, name) from None
                 raise
         if len(data) != length:
-            raise damaged(self.url, name, f"{len(data)} bytes came of {length}")
+            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
         if length == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "came damaged (its checksum is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
-        # The service counts from the beginning only. Where no size is known, most have fewer bytes.
+        # Azure has no ranges relative to the end. Most objects of unknown size are shorter than
+        # `length`.
         offset = max(0, size - length)
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be read"):
@@ -210,20 +212,20 @@ class AzureStorage(CloudStorage):
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
             stored = Stored(total, modified, found.etag, crc)
         if len(data) != min(length, total - offset):
-            raise damaged(self.url, name, f"{len(data)} bytes came of {length}")
+            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
         if len(data) == total and crc not in (None, crc32c(data)):
-            raise damaged(self.url, name, "came damaged (its checksum is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return stored, data if offset + len(data) == total else b""
 
     def _check_place(self) -> None:
-        with self.reporting("", "cannot be asked for its immutability"):
+        with self.reporting("", "cannot read the container's immutability settings"):
             if check_container(self.url, self._client, self._retention):
-                self._told = [_METADATA, *LISTED]
+                self._listing_includes = [_METADATA, *LISTED]
 
     def _retain(self, name: str, until: datetime) -> None:
         assert self._retention is not None
         blob = self._client.get_blob_client(self._key(name))
-        with self.reporting(name, "cannot be kept from deletion"):
+        with self.reporting(name, "cannot be protected from deletion"):
             blob.set_immutability_policy(policy_of(self._retention, until))
 
     def _put(
@@ -254,7 +256,7 @@ class AzureStorage(CloudStorage):
             except HttpResponseError as e:
                 if exclusive and _code(e) == "BlobAlreadyExists":
                     raise already_exists(self.url, name) from None
-                if version is not None and _is_other(e):
+                if version is not None and _is_condition_failure(e):
                     raise changed(self.url, name) from None
                 raise
 
@@ -280,8 +282,8 @@ class AzureStorage(CloudStorage):
                 if e.status_code not in (400, 403, 405, 501):
                     raise
                 return None
-            told = zip(names, answers, strict=True)
-            return [name for name, answer in told if answer.status_code not in (202, 404)]
+            responses = zip(names, answers, strict=True)
+            return [name for name, answer in responses if answer.status_code not in (202, 404)]
 
     def _delete_version(self, name: str, version: str) -> None:
         blob = self._client.get_blob_client(self._key(name))
@@ -289,12 +291,12 @@ class AzureStorage(CloudStorage):
             try:
                 blob.delete_blob(etag=version, match_condition=MatchConditions.IfNotModified)
             except HttpResponseError as e:
-                if _is_other(e):
+                if _is_condition_failure(e):
                     raise changed(self.url, name) from None
                 raise
 
     def remove_folder(self, name: str) -> None:
-        """Only accounts with a hierarchical namespace have any."""
+        """Remove empty directories, which exist only in accounts with a hierarchical namespace."""
         folder = self._key(name)
         with self.reporting(name, "cannot be removed"):
             try:
@@ -308,7 +310,7 @@ class AzureStorage(CloudStorage):
         below = self._client.list_blobs(f"{folder}/", include=[_METADATA])
         inner = sorted((blob.name for blob in below if _is_folder(blob)), reverse=True)
         with self._open_tree() as tree:
-            # What is in a folder goes before it.
+            # Delete subdirectories before their parents.
             for each in (*inner, folder):
                 tree.delete_blob(each, params={"recursive": "false"})
 
@@ -317,7 +319,7 @@ class AzureStorage(CloudStorage):
 
     @contextmanager
     def reporting(self, name: str, what: str) -> Iterator[None]:
-        """Turn the client's exceptions into StorageError; `what` says what cannot be done."""
+        """Convert client exceptions into StorageError; `what` describes the failed operation."""
         try:
             yield
         except StorageError:
@@ -331,12 +333,12 @@ class AzureStorage(CloudStorage):
             urllib3.exceptions.HTTPError,
             OSError,
         ) as e:
-            # The client keeps what happened in an attribute of its own.
+            # The client keeps the underlying exception in its own attribute.
             inner = getattr(e, "inner_exception", None) or e
             endpoint = f"//{self._client.primary_hostname}"
             raise network_failure(self.url, name, what, endpoint, inner) from e
         except _DAMAGES as e:
-            raise damaged(self.url, name, f"{what} (the answer came damaged)") from e
+            raise damaged(self.url, name, f"{what} (the response is malformed)") from e
 
     def _answer_failure(self, name: str, what: str, error: HttpResponseError) -> StorageError:
         status = error.status_code or 0
@@ -344,17 +346,17 @@ class AzureStorage(CloudStorage):
             check = "set the option account-key or sas-token, or log in with `az login`"
             return failure(self.url, name, f"{what} (there are no usable credentials)", check)
         if isinstance(error, DecodeError) or status < 300:
-            return damaged(self.url, name, f"{what} (the answer came damaged)")
+            return damaged(self.url, name, f"{what} (the response is malformed)")
         code = _code(error)
-        # Further lines tell what was signed, and when.
-        said = f"{code} {error.message.splitlines()[0]}" if code else ""
-        was_damaged = status == 400 and "md5" in said.lower()
+        # The message's other lines contain the signed string and a timestamp.
+        message = f"{code} {error.message.splitlines()[0]}" if code else ""
+        was_damaged = status == 400 and "md5" in message.lower()
         return status_failure(
             self.url,
             name,
             what,
             status,
-            said,
+            message,
             transient=was_damaged or code in _TRANSIENT_CODES,
             check=_CODE_CHECKS.get(code, ""),
             retry_after=getattr(error.response, "headers", {}).get("Retry-After"),
@@ -371,16 +373,16 @@ def _tier_option(spec: StorageSpec) -> dict[str, Any]:
 
 
 def _key_options(spec: StorageSpec) -> dict[str, Any]:
-    """The key that the service encrypts with and forgets; whoever reads has to bring it again."""
+    """Return the request options for a customer-provided key, which every read must also send."""
     key = (spec.option("encryption-key") or os.environ.get("AZURE_ENCRYPTION_KEY", "")).encode()
     if not key:
         return {}
     if len(key) != 32:
         raise UsageError(f"{spec.display}: encryption-key must have 32 bytes, not {len(key)}")
     if spec.option("encryption-scope"):
-        raise UsageError(f"{spec.display}: give encryption-key or encryption-scope, not both")
+        raise UsageError(f"{spec.display}: specify encryption-key or encryption-scope, not both")
     if (spec.option("endpoint") or "https://").startswith("http://"):
-        raise UsageError(f"{spec.display}: encryption-key is sent to an https:// endpoint only")
+        raise UsageError(f"{spec.display}: encryption-key requires an https:// endpoint")
     digest = base64.b64encode(hashlib.sha256(key).digest()).decode()
     return {"cpk": CustomerProvidedEncryptionKey(base64.b64encode(key).decode(), digest)}
 
@@ -390,8 +392,8 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
     return {"encryption_scope": scope} if scope else {}
 
 
-def _page_of(items: Iterable[Any]) -> ListingPage:
-    """What was listed; folders, too, are prefixes of others."""
+def _to_listing_page(items: Iterable[Any]) -> ListingPage:
+    """Convert listed items into a ListingPage, treating directories as prefixes."""
     objects: list[tuple[str, Stored]] = []
     prefixes: list[str] = []
     for item in items:
@@ -405,7 +407,7 @@ def _page_of(items: Iterable[Any]) -> ListingPage:
 
 
 def _is_folder(blob: Any) -> bool:
-    """Whether it stands for a folder, as where the account has a hierarchical namespace."""
+    """Return whether a blob represents a directory in a hierarchical namespace."""
     return (blob.metadata or {}).get(_FOLDER) == "true"
 
 
@@ -417,61 +419,75 @@ def _read_crc32c(metadata: dict[str, str]) -> int | None:
 
 
 def _code(error: HttpResponseError) -> str:
-    """The service's name of what is wrong; an enumeration's member where the client knows it."""
+    """Return the service's error code as a string; the client may hold it as an enum member."""
     code = getattr(error, "error_code", None)
     return str(getattr(code, "value", code) or "")
 
 
-def _is_other(error: HttpResponseError) -> bool:
-    """Whether a condition was not met: there is another version, or none."""
+def _is_condition_failure(error: HttpResponseError) -> bool:
+    """Return whether a conditional request failed because the blob changed or was deleted."""
     return error.status_code == 412 or _code(error) == "BlobNotFound"
 
 
-# Immutability of Azure: whether a container has it, and until when it keeps an object.
+# Azure has two kinds of immutability:
 #
-#     of a version     what is wanted here: each object has its own policy; needs versions
-#     of a container   all that is in it can be neither replaced nor deleted, and so no lock
+#     per version     each object has its own policy; needs versioning; the option retain uses this
+#     per container   no object can be replaced or deleted, so a repository lock cannot work
 #
 # Source: Azure Storage documentation, "Version-level WORM policies for immutable blob data".
 
 LISTED = ("immutabilitypolicy", "legalhold")
-"""What a listing of a container with the first kind must be asked for."""
+"""The extra details to request when listing a container with version-level immutability."""
 
 
 def check_container(url: str, client: ContainerClient, retention: Retention | None) -> bool:
-    """Whether objects of the container can have policies of their own.
+    """Return whether the container supports version-level immutability policies.
 
-    Raises StorageError where they must and cannot, or where all have one whether they want it or
-    not; and what the client raises.
+    Raises StorageError if `retention` needs them and they are unavailable, or if the container has
+    a container-wide policy or legal hold. Other client exceptions propagate.
     """
     try:
         found = client.get_container_properties()
     except HttpResponseError as e:
         if retention is None and e.status_code in (401, 403, 404):
-            return False  # a right that nothing else needs; what else is wrong shows soon
+            return False  # only this check needs the permission; later calls report other problems
         if e.status_code != 403 or getattr(e, "error_code", None) == "AuthenticationFailed":
             raise
-        what = "may not be asked for its immutability, which the option retain needs"
-        check = "use an account SAS or the role Storage Blob Data Contributor, or leave it out"
+        what = (
+            "permission denied to read the container's immutability settings, which the "
+            "option retain needs"
+        )
+        check = (
+            "use an account SAS or the role Storage Blob Data Contributor, or remove the "
+            "option retain"
+        )
         raise failure(url, "", what, check) from e
     if found.has_immutability_policy or found.has_legal_hold:
-        what = "the container's own immutability policy or legal hold lets no lock be released"
-        check = "take it off, and keep backups by the option retain, such as retain=30d"
+        what = (
+            "the repository lock cannot be released under the container's own immutability "
+            "policy or legal hold"
+        )
+        check = (
+            "remove the policy or hold, and protect backups with the option retain, such as "
+            "retain=30d"
+        )
         raise failure(url, "", what, check)
     if retention is not None and not found.immutable_storage_with_versioning_enabled:
-        what = "the container has no version-level immutability, so retain cannot be met"
-        raise failure(url, "", what, "turn it on, or leave the option out")
+        what = "the container has no version-level immutability, which the option retain needs"
+        raise failure(
+            url, "", what, "enable version-level immutability, or remove the option retain"
+        )
     return bool(found.immutable_storage_with_versioning_enabled)
 
 
 def policy_of(retention: Retention, until: datetime) -> ImmutabilityPolicy:
-    """The policy of an object that is kept until then."""
+    """Return the immutability policy that protects an object until `until`."""
     mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
     return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)
 
 
 def kept_until(found: Any) -> float:
-    """Until when an object is kept, as ObjectInfo has it, by its properties."""
+    """Return the Unix time until which a blob is retained: infinity for a legal hold, 0 if none."""
     if found.has_legal_hold:
         return math.inf
     until = found.immutability_policy.expiry_time

@@ -1,14 +1,14 @@
-"""The client of an Azure Blob Storage container: where it is, who we are, how requests are sent.
+"""Create the Azure container client with its endpoint, credentials and request settings.
 
-The first of these that is there is used, as br does:
+As in br, the first available source of credentials is used:
 
     sas-token, account-key                                    options of the storage URL
     AZURE_CLIENT_ID, AZURE_TENANT_ID and AZURE_CLIENT_SECRET  an application of Entra ID
     AZURE_STORAGE_SAS_TOKEN, AZURE_STORAGE_KEY
-    managed identity, workload identity, `az login`, …        what azure-identity finds
+    managed identity, workload identity, `az login`, …        found by azure-identity
 
-`account-name` or AZURE_STORAGE_ACCOUNT names the account, `endpoint` the service if it is not at
-https://<account>.blob.core.windows.net; an emulator's ends with the account's name.
+`account-name` or AZURE_STORAGE_ACCOUNT names the account. `endpoint` overrides the default
+https://<account>.blob.core.windows.net; an emulator's endpoint ends with the account name.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from bkctl.storage.cloud.options import ca_option, endpoint_option, timeouts_opt
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.url import StorageSpec
 
-# Old enough for emulators and private clouds, young enough for all that is asked of it.
+# Old enough for emulators and private clouds, and new enough for every feature used here.
 _API_VERSION = "2021-12-02"
 _ENTRA_VARIABLES = ("AZURE_CLIENT_ID", "AZURE_TENANT_ID", "AZURE_CLIENT_SECRET")
 _THROTTLED_FROM = 4096
 # A range is asked for in one request, whatever its length.
 _NO_LIMIT = 1 << 62
 
-# What goes wrong is told by errors; the client's own lines would come between, and quote URLs.
+# bkctl reports failures as errors. The client's log lines would duplicate them and expose URLs.
 logging.getLogger("azure").setLevel(logging.CRITICAL)
 
 
 class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
-    """Sends bodies no faster than `take` grants, and reads answers to their end.
+    """A transport that applies the rate limit `take` to request bodies and buffers responses.
 
-    An answer that is read later is asked for again by the client itself if it is cut.
+    If a streamed response were interrupted, the client would retry it outside bkctl's retry policy.
     """
 
     def __init__(self, take: Callable[[int], None] | None, **options: Any) -> None:
@@ -53,7 +53,7 @@ class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
         self._take = take
 
     def send(self, request: Any, **options: Any) -> Any:
-        """All is signed by now."""
+        """Send a request that is already signed, and read the entire response."""
         data = request.data
         if self._take is not None and isinstance(data, bytes) and len(data) >= _THROTTLED_FROM:
             request.data = ThrottledBody(data, self._take)
@@ -63,9 +63,10 @@ class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
 def open_container(
     spec: StorageSpec, take: Callable[[int], None] | None, *, is_tree: bool = False
 ) -> ContainerClient:
-    """Make the client, without retries of its own; sends nothing. Raises UsageError.
+    """Create a container client with its own retries disabled, without sending a request.
 
-    `is_tree`: of the account's other service, which alone can remove folders.
+    With `is_tree`, use the account's Data Lake (dfs) endpoint, which is the only one that can
+    remove directories. Raises UsageError for invalid options or credentials.
     """
     connect, read = timeouts_option(spec)
     account = spec.option("account-name") or os.environ.get("AZURE_STORAGE_ACCOUNT", "")
@@ -94,7 +95,10 @@ def _endpoint(spec: StorageSpec, account: str) -> str:
     endpoint = endpoint_option(spec)
     if endpoint is not None:
         if urlsplit(endpoint).query:
-            raise UsageError(f"{spec.display}: the endpoint must have no '?'; use sas-token")
+            raise UsageError(
+                f"{spec.display}: the endpoint must not contain '?'; pass a SAS token in the "
+                "option sas-token"
+            )
         return endpoint
     if not (account.isascii() and account.isalnum()):
         raise UsageError(
@@ -127,13 +131,14 @@ def _credential(
 def _shared_key(spec: StorageSpec, account: str, key: str) -> AzureNamedKeyCredential:
     if not account:
         raise UsageError(
-            f"{spec.display}: an account key needs its account; "
-            "set the option account-name or AZURE_STORAGE_ACCOUNT"
+            f"{spec.display}: an account key requires an account name; set the option "
+            "account-name or AZURE_STORAGE_ACCOUNT"
         )
     try:
         base64.b64decode(key, validate=True)
     except (binascii.Error, ValueError):
         raise UsageError(
-            f"{spec.display}: the account key is no base64; copy it whole, with its = at the end"
+            f"{spec.display}: the account key is not valid base64; copy the entire key, including "
+            "any trailing ="
         ) from None
     return AzureNamedKeyCredential(account, key)

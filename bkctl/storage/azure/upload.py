@@ -1,10 +1,10 @@
-"""The upload of a file to Azure Blob Storage in blocks.
+"""Upload a file to Azure Blob Storage in blocks.
 
     Put Block        blocks 0, 1, …, each with an id and its MD5; a block may be sent again
-    Put Block List   the object, in one step, of all blocks by id; may be sent again too
+    Put Block List   creates the object atomically from the block IDs; may also be sent again
 
-There are at most 50,000 blocks. Those that are never committed are seen by nobody, and the service
-drops them after a week, or when the name gets other content.
+A blob has at most 50,000 blocks. Uncommitted blocks are invisible, and the service discards them
+after a week or when the blob is overwritten.
 
 Source: Azure Storage REST API, "Put Block" and "Put Block List".
 """
@@ -27,39 +27,39 @@ _WHAT = "cannot be uploaded"
 
 
 class AzureUploadTarget(Protocol):
-    """What an upload needs of the storage it belongs to."""
+    """The storage interface that a BlockUpload uses."""
 
     @property
     def url(self) -> str:
-        """For errors."""
+        """The storage URL, for error messages."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
         """Turn the client's exceptions into StorageError."""
 
     key_options: dict[str, Any]
-    """What goes with every request that has content."""
+    """The encryption key options for every request that transfers content."""
 
     def put_options(self, crc: int) -> dict[str, Any]:
-        """What goes with the request that makes an object of this CRC-32C."""
+        """Return the request options for creating an object with this CRC-32C."""
 
 
 class BlockUpload:
-    """One blob on its way to Azure, block by block."""
+    """An Azure block blob upload in progress."""
 
     def __init__(self, owner: AzureUploadTarget, blob: BlobClient, name: str) -> None:
         self._owner, self._blob, self._name = owner, blob, name
-        # Blocks of one name share their ids, so two uploads must not meet in any.
+        # Block IDs are scoped to the blob name, so concurrent uploads need distinct IDs.
         self._id = uuid.uuid4().hex
         self._blocks: list[str] = []
         self._offset = self._crc = 0
 
     @property
     def offset(self) -> int:
-        """Bytes in the blocks that are stored."""
+        """The total size in bytes of the blocks uploaded so far."""
         return self._offset
 
     def resume(self, file: BinaryIO) -> None:
-        """Nothing to ask: a block whose answer was lost is sent again."""
+        """Do nothing: a block whose response was lost is simply sent again."""
 
     def send(self, part: FilePart) -> None:
         """Send one block."""
@@ -74,7 +74,7 @@ class BlockUpload:
         self._offset += len(data)
 
     def complete(self) -> None:
-        """Make the object of the blocks."""
+        """Commit the uploaded blocks as the object."""
         blocks = [BlobBlock(block) for block in self._blocks]
         with self._owner.reporting(self._name, _WHAT):
             try:
@@ -82,10 +82,12 @@ class BlockUpload:
             except HttpResponseError as e:
                 if getattr(e, "error_code", None) != "InvalidBlockList":
                     raise
-                what = f"{_WHAT} (the service has forgotten a part of it)"
-                check = "keep others from writing there if this comes again"
+                what = f"{_WHAT} (the service lost part of the upload)"
+                check = (
+                    "if this happens again, make sure that no other client writes to this location"
+                )
                 line = failure(self._owner.url, self._name, what, check)
                 raise UploadLostError(str(line)) from e
 
     def abort(self) -> None:
-        """Nothing to do: the service drops what is not committed."""
+        """Do nothing: the service discards uncommitted blocks by itself."""

@@ -1,9 +1,9 @@
-"""What all clouds share: names below a bucket's prefix, whole reads, and uploads of files.
+"""Implement the logic that all cloud backends share: naming, verified reads and file uploads.
 
     bucket/<prefix>/<object name>
 
-A small file goes out in one request. A larger one is uploaded chunk by chunk, and its Upload
-outlives a failed call: the next call for the same file goes on from what the service already has.
+A small file is sent in one request. A larger file is uploaded in chunks, and its Upload is kept
+after a failed call, so that the next call for the same file resumes it.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ from bkctl.storage.cloud.upload import UploadLostError as UploadLostError
 from bkctl.storage.limit import TokenBucket
 from bkctl.storage.url import StorageSpec
 
-# Up to this a file is sent out of memory.
+# Files up to this size are read into memory and sent in one request.
 _SINGLE_SIZE = 8 << 20
-_FEW = 3
-"""From so many on objects are deleted together."""
+_MIN_BATCH_DELETE = 3
+"""The minimum number of objects for which a batch deletion is used."""
 
-DELETED_TOGETHER = "cannot be deleted, nor what goes with it"
+DELETED_TOGETHER = "cannot be deleted, nor can the other objects in the same batch"
 
 
 class ListingPage(Struct, frozen=True):
-    """One page of a listing: objects by key, and common beginnings of keys up to a delimiter."""
+    """One page of a listing: the objects by key, and the common key prefixes up to a delimiter."""
 
     objects: tuple[tuple[str, Stored], ...]
     prefixes: tuple[str, ...] = ()
@@ -58,7 +58,7 @@ class ListingPage(Struct, frozen=True):
 class CloudStorage(Storage):
     """Objects in a bucket, below the prefix of a storage URL."""
 
-    # Chunks that the service takes are multiples of this, but for the last.
+    # The service requires the size of every chunk except the last to be a multiple of this.
     chunk_multiple: ClassVar[int] = 1
     default_chunk_size: ClassVar[int] = 8 << 20
     most_deletes: ClassVar[int] = 0
@@ -117,21 +117,23 @@ class CloudStorage(Storage):
         return self._root + "".join(f"{part}/" for part in folder_parts(prefix))
 
     def read(self, name: str, limit: int | None = None) -> bytes:
-        """The content is checked against the service's checksum of it."""
+        """Return an object's content, verified against the service's checksum."""
         stored = self._require(name)
         if limit is not None and stored.size > limit:
             what = f"has {stored.size} bytes where at most {limit} are expected"
-            raise failure(self.url, name, what, "it is not what its name says")
+            raise failure(
+                self.url, name, what, "the object is corrupt or was not written by bkctl or br"
+            )
         if stored.size == 0:
             return b""
         try:
             return self._get(name, stored, 0, stored.size)
         except NotFoundError as e:
-            # Replaced since; another try finds the new version, or nothing.
+            # The object changed after the lookup. A retry finds the new version, or no object.
             raise TransientError(str(e)) from e
 
     def open(self, name: str) -> RandomReader:
-        """The reader stays with the version that it finds now."""
+        """Open a reader that is bound to the object's current version."""
         return CloudReader(self, name, self._require(name))
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
@@ -145,7 +147,7 @@ class CloudStorage(Storage):
         return stored
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read a part of one version of an object; all of `length` bytes must exist in it."""
+        """Read a byte range of one version of an object. The entire range must exist."""
         return self._get(name, stored, offset, length)
 
     def write(self, name: str, data: bytes) -> None:
@@ -156,7 +158,9 @@ class CloudStorage(Storage):
         self._put(name, data, exclusive=True)
 
     def _check_once(self) -> None:
-        """Look at the bucket, as whoever writes creates a lock first of all, or takes one over."""
+        """Check the bucket's settings once. Every writer starts by creating or
+        taking over a lock.
+        """
         if not self._is_checked:
             self._check_place()
             self._is_checked = True
@@ -174,7 +178,7 @@ class CloudStorage(Storage):
         except TransientError:
             raise
         except StorageError:
-            # Services refuse to keep anything for a shorter time than they do.
+            # Services refuse to shorten an existing retention period.
             stored = self._head(name)
             if stored is None or stored.kept_until < until.timestamp():
                 raise
@@ -210,7 +214,7 @@ class CloudStorage(Storage):
             raise self._local_failure(name, path, e) from e
 
     def _upload(self, name: str, file: BinaryIO, identity: Identity) -> None:
-        unfinished = self._taken_up(name, identity)
+        unfinished = self._get_or_start_upload(name, identity)
         try:
             if unfinished.upload is None:
                 unfinished.upload = self._begin_upload(name, file, identity.size)
@@ -226,30 +230,33 @@ class CloudStorage(Storage):
             unfinished.upload = None
             raise
         except TransientError as e:
-            # Counted over all tries, or an upload that is lost again and again would never end.
+            # Measure progress across all attempts, or a repeatedly lost upload would be retried
+            # forever.
             reached = unfinished.upload.offset if unfinished.upload else -1
             e.progressed = reached > unfinished.furthest
             unfinished.furthest = max(unfinished.furthest, reached)
             raise
         except BaseException:
-            self._forget(name)
+            self._abort_upload(name)
             raise
         self._uploads.pop(name, None)
 
-    def _taken_up(self, name: str, identity: Identity) -> UnfinishedUpload:
-        """Give what an earlier call for the same file has left, or a new beginning."""
+    def _get_or_start_upload(self, name: str, identity: Identity) -> UnfinishedUpload:
+        """Return the state of an earlier upload of the same file, or a new
+        state if there is none.
+        """
         unfinished = self._uploads.get(name)
         if unfinished is not None and unfinished.identity != identity:
-            self._forget(name)
+            self._abort_upload(name)
             unfinished = None
         if unfinished is None:
             unfinished = self._uploads[name] = UnfinishedUpload(identity)
         return unfinished
 
-    def _forget(self, name: str) -> None:
+    def _abort_upload(self, name: str) -> None:
         unfinished = self._uploads.pop(name, None)
         if unfinished is not None and unfinished.upload is not None:
-            # The service's own clean-up comes later anyway; the first error is the one to tell.
+            # The service cleans up eventually, and the original error is the one to report.
             with suppress(StorageError):
                 unfinished.upload.abort()
 
@@ -272,8 +279,13 @@ class CloudStorage(Storage):
             raise self._changed(name, file)
 
     def _changed(self, name: str, file: BinaryIO) -> StorageError:
-        what = f"{file.name} changed while it was sent"
-        return failure(self.url, name, what, "keep others out of the temporary directory")
+        what = f"{file.name} changed while it was being uploaded"
+        return failure(
+            self.url,
+            name,
+            what,
+            "make sure that no other process writes to the temporary directory",
+        )
 
     def _file_crc32c(self, name: str, file: BinaryIO, size: int) -> int:
         return self._part(name, file, 0, size).crc32c()
@@ -290,53 +302,56 @@ class CloudStorage(Storage):
         return self.most_deletes if self._deletes_many else 0
 
     def delete_together(self, names: Sequence[str]) -> Sequence[str]:
-        if len(names) < _FEW:
+        if len(names) < _MIN_BATCH_DELETE:
             return names
         left = self._delete_many(names)
         self._deletes_many = left is not None
         return names if left is None else left
 
     def close(self) -> None:
-        """Uploads that were given up are aborted."""
+        """Abort unfinished uploads and close the connections."""
         for name in tuple(self._uploads):
-            self._forget(name)
+            self._abort_upload(name)
         self._disconnect()
         if self._tokens is not None:
             self._tokens.close()
 
-    # What a service has to do, by object name; all raise as Storage does.
+    # Each backend implements the methods below. They take object names and raise as Storage does.
 
     @abstractmethod
     def _head(self, name: str) -> Stored | None:
-        """Look up an object."""
+        """Return an object's metadata, or None if it does not exist."""
 
     @abstractmethod
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
     ) -> Iterator[ListingPage]:
-        """List the keys beginning with `folder` from `start` on, in order; `prefix` is for errors.
+        """Yield pages of the keys that begin with `folder`, in order, starting at `start`.
 
-        `start` itself may be among them or not.
+        `start` itself may or may not be included. `prefix` is used only in error messages.
         """
 
     @abstractmethod
     def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read exactly `length` (> 0) bytes of a version, checked if they are all of it."""
+        """Read exactly `length` (> 0) bytes of a version; verify the checksum
+        of a complete read.
+        """
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
-        """Look up an object by reading its last `length` bytes, all of them if it has fewer.
+        """Return an object's metadata and its last `length` bytes (or all of it) in one request.
 
-        It should have `size`, if that is not 0; of what has another fewer or none may come. What is
-        all of it is checked. Raises NotFoundError; None where the answer does not tell.
+        `size` is the expected size, or 0 if unknown. If the actual size differs, fewer bytes or
+        none may be returned. A complete read is verified against the checksum. Returns None if the
+        response does not contain the metadata. Raises NotFoundError.
         """
         del name, length, size
         return None
 
     @abstractmethod
     def _check_place(self) -> None:
-        """Raise StorageError where the bucket cannot do what the URL asks, or hold no lock.
+        """Raise StorageError if the bucket cannot support the URL's options or a repository lock.
 
-        A lock is replaced and deleted again, and some buckets allow that of nothing.
+        A repository lock must be replaced and deleted, which some buckets forbid for all objects.
         """
 
     @abstractmethod
@@ -350,28 +365,31 @@ class CloudStorage(Storage):
         until: datetime | None = None,
         is_file: bool = False,
     ) -> None:
-        """Put an object; `exclusive`: only if there is none (AlreadyExistsError).
+        """Write an object in one request.
 
-        `version`: only if the object is still that one (ChangedError). `until`: so that it cannot
-        be deleted before. `is_file`: of the storage class that the URL names, as all large files
-        are; what is small is read again soon, and some classes take hours for that.
+        With `exclusive`, raise AlreadyExistsError if it exists. With `version`, raise ChangedError
+        unless it still has that version. With `until`, protect it from deletion until that time.
+        With `is_file`, use the URL's storage class, as for all large files. Other objects use the
+        default class because they are read again soon, which takes hours in some classes.
         """
 
     @abstractmethod
     def _retain(self, name: str, until: datetime) -> None:
-        """Keep an object from being deleted before `until`."""
+        """Protect an object from deletion until `until`."""
 
     @abstractmethod
     def _begin_upload(self, name: str, file: BinaryIO, size: int) -> Upload:
-        """Begin the upload of a file of more than one chunk; reads `file` at most by offset."""
+        """Start the upload of a file larger than one chunk, without moving the
+        position of `file`.
+        """
 
     @abstractmethod
     def _delete(self, name: str) -> None:
-        """Delete an object, if it is there."""
+        """Delete an object if it exists."""
 
     @abstractmethod
     def _delete_many(self, names: Sequence[str]) -> Sequence[str] | None:
-        """Delete objects by one request; those it refused, None if the service has no such."""
+        """Delete objects in one request; return those not deleted, or None if unsupported."""
 
     @abstractmethod
     def _delete_version(self, name: str, version: str) -> None:
@@ -395,10 +413,10 @@ def _is_name(name: str) -> bool:
 
 
 class Stored(Struct, frozen=True):
-    """One version of an object, named by `version` (a generation, an ETag).
+    """The metadata of one version of an object; `version` is its generation or ETag.
 
-    `modified` is in unix seconds. `crc32c` is what the service says of the content, None where it
-    says nothing. `kept_until` is as in ObjectInfo.
+    `modified` is in Unix seconds. `crc32c` is the checksum that the service reports, or None if it
+    reports none. `kept_until` is as in ObjectInfo.
     """
 
     size: int
@@ -409,17 +427,17 @@ class Stored(Struct, frozen=True):
 
 
 class VersionedObjects(Protocol):
-    """What a reader needs of its storage."""
+    """The storage interface that a CloudReader uses."""
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read a part of one version of an object; all of `length` bytes must exist in it."""
+        """Read a byte range of one version of an object. The entire range must exist."""
 
 
 class CloudReader(RandomReader):
-    """Reads parts of one version of an object, of whose last bytes some may be at hand.
+    """A reader of one version of an object, whose last bytes may have been prefetched.
 
-    Services keep a checksum of whole objects only, so a read of all of it is checked; for parts,
-    the checksums of the format that is read must do.
+    Services store a checksum only for an entire object, so only complete reads are verified.
+    Partial reads rely on the checksums of the file format.
     """
 
     def __init__(
@@ -439,7 +457,9 @@ class CloudReader(RandomReader):
 
     def read_at(self, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
-            raise ValueError(f"read of {length} bytes at {offset}")
+            raise ValueError(
+                f"cannot read {length} bytes at offset {offset}: neither may be negative"
+            )
         length = min(length, max(self._stored.size - offset, 0))
         if length == 0:
             return b""

@@ -1,14 +1,14 @@
-"""One writer at a time, in a bucket whose service has no conditions: who claims a name first.
+"""Provide mutual exclusion for writers on services that have no conditional writes.
 
-    1. write    .bkctl-tmp-claim-HASH-TOKEN at the root; HASH is that of the object's name
-    2. list     the claims of that name: who is not alone withdraws, and comes again a little later
-    3. look     at the object, and write it
-    4. remove   the claim
+    1. write    the marker .bkctl-tmp-claim-HASH-TOKEN at the root; HASH is from the object's name
+    2. list     the markers for that name; if there are others, withdraw and retry later
+    3. check    the object, and write it
+    4. remove   the marker
 
-Of any two, one lists after both have claimed, and so sees the other. A claim that its writer left
-behind, killed perhaps, does not count once it is ten minutes old by the service's own clock; nobody
-writes so late after his claim. That is safe where a listing shows all that was written before it,
-as those of all services do that are known here.
+Of any two writers, at least one lists after both have written their markers, and so sees the other.
+A marker left by a killed writer is ignored once it is ten minutes old by the service's clock; no
+writer proceeds that long after writing its marker. This is safe if listings include all earlier
+writes, which holds for all services known to bkctl.
 """
 
 from __future__ import annotations
@@ -27,55 +27,67 @@ _MOST_SECONDS = 60.0
 
 
 class ClaimObjects(Protocol):
-    """What claims are made with; names are those of the storage, hidden ones as well."""
+    """The storage operations for claim markers. Unlike Storage, they accept temporary names."""
 
     @property
     def url(self) -> str:
-        """For errors."""
+        """The storage URL, for error messages."""
 
     def put_mark(self, name: str) -> None:
         """Write an empty object."""
 
     def marks(self, prefix: str) -> list[tuple[str, float]]:
-        """The objects whose names begin so, and when each was written, in unix seconds."""
+        """Return the name and Unix write time of each object whose name begins with `prefix`."""
 
     def remove_mark(self, name: str) -> None:
-        """Remove one, if it is there."""
+        """Remove a marker if it exists."""
 
 
 @contextmanager
 def alone_with(
     marks: ClaimObjects, name: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[Callable[[], None]]:
-    """Within the block nobody else writes this name who claims it, too.
+    """Exclude other writers that claim `name` for the duration of the `with` block.
 
-    What it gives is to be called right before writing. Both raise TransientError where it is to be
-    tried again.
+    Yields a function that must be called just before writing, to check that the claim has not
+    expired. Both this context manager and that function raise TransientError if the caller should
+    retry.
     """
     check_name(name)
-    begun = f"{TEMPORARY_PREFIX}claim-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"
-    own, since = begun + secrets.token_hex(8), clock()
+    prefix = f"{TEMPORARY_PREFIX}claim-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"
+    own, since = prefix + secrets.token_hex(8), clock()
 
     def check() -> None:
         if clock() - since > _MOST_SECONDS:
-            raise _again(marks.url, name, "took too long to be claimed")
+            raise _again(
+                marks.url, name, "cannot be written: claiming exclusive access took too long"
+            )
 
     marks.put_mark(own)
     try:
-        found = dict(marks.marks(begun))
+        found = dict(marks.marks(prefix))
         if own not in found:
-            raise _again(marks.url, name, "cannot be claimed, as its claim does not show")
+            raise _again(
+                marks.url,
+                name,
+                (
+                    "cannot be written: the claim marker just written is missing from the bucket "
+                    "listing"
+                ),
+            )
         others = {each: at for each, at in found.items() if each != own}
         for old in [each for each, at in others.items() if found[own] - at > _OLD_SECONDS]:
             marks.remove_mark(old)
             del others[old]
         if others:
-            raise _again(marks.url, name, "is claimed by another run at this moment")
+            raise _again(marks.url, name, "is currently claimed for writing by another run")
         yield check
     finally:
         marks.remove_mark(own)
 
 
 def _again(url: str, name: str, what: str) -> TransientError:
-    line = failure(url, name, what, "let one run at a time write there if this comes again")
+    line = failure(
+        url, name, what, "if this happens again, let only one run at a time write to this storage"
+    )
     return TransientError(str(line), is_answer=True)

@@ -1,7 +1,7 @@
-"""What a service's answer or a broken connection means: which error, and what to check.
+"""Convert HTTP error responses and network failures into StorageErrors with a remedy.
 
-Exceptions of HTTP clients quote URLs, and those may hold signatures and upload tickets. So nothing
-here repeats an exception's text; a service's own message is shown, shortened, on one line.
+Exceptions from HTTP clients quote URLs, which may contain signatures and upload tokens, so their
+text is never included. The service's own message is included, shortened to one line.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _CHECKS = {
     403: "check that these credentials may list, read, write and delete in this bucket",
     404: "check the bucket's name and the endpoint",
     408: "check the network",
-    411: "check that the endpoint is an object storage",
-    412: "another run writes there at the same time; let one of them finish",
+    411: "check that the endpoint is an object storage service",
+    412: "another run is writing to the same location; let one of them finish",
     429: "the service limits requests; lower --jobs or --rate-limit",
-    501: "the service lacks what is needed; use another endpoint",
+    501: "the service does not support this request; use another endpoint",
 }
 _WHAT = {
     401: "credentials are missing or refused",
@@ -50,14 +50,16 @@ def status_failure(
     check: str = "",
     retry_after: str | None = None,
 ) -> StorageError:
-    """Build the error of an HTTP status; `what` says what failed, `message` is the service's.
+    """Build the error for an HTTP status; `what` is the failure and `message` the service's text.
 
-    `check` is what to check where more is known than the status tells, `retry_after` the answer's
-    header of that name.
+    `check` overrides the default remedy for the status. `retry_after` is the response's Retry-After
+    header.
     """
     reason = _WHAT.get(status, "the service failed" if status >= 500 else "the request is refused")
-    said = _shortened(message)
-    reason = f"{what} ({reason}, status {status}{': ' + said if said else ''})"
+    service_message = _shortened(message)
+    reason = (
+        f"{what} ({reason}, status {status}{': ' + service_message if service_message else ''})"
+    )
     fallback = "check the service's state" if status >= 500 else _CHECKS[400]
     check = check or _CHECKS.get(status, fallback)
     error = failure(url, name, reason, check)
@@ -67,7 +69,7 @@ def status_failure(
 
 
 def _seconds(retry_after: str | None) -> float:
-    """What the header Retry-After asks for: seconds, or a date."""
+    """Return the delay in seconds that a Retry-After header (seconds or a date) requests."""
     text = (retry_after or "").strip()
     if text.isascii() and text.isdigit():
         return min(float(text), _LONGEST_PAUSE)
@@ -79,15 +81,15 @@ def _seconds(retry_after: str | None) -> float:
 
 
 def damaged(url: str, name: str, what: str) -> TransientError:
-    """Build the error of a transfer whose checksum or length is wrong."""
-    error = failure(url, name, what, "check the network and its proxies if this comes again")
+    """Build the error for a transfer whose checksum or length is wrong."""
+    error = failure(url, name, what, "if this happens again, check the network and its proxies")
     return TransientError(str(error))
 
 
 def network_failure(
     url: str, name: str, what: str, endpoint: str, error: BaseException
 ) -> StorageError:
-    """Build the error of a request that got no answer, or only a part of one."""
+    """Build the error for a request that received no response or an incomplete one."""
     host = urlsplit(endpoint).netloc.rpartition("@")[2] or endpoint
     reason, check, is_final = _network_reason(error)
     line = failure(url, name, f"{what} ({host}: {reason})", check)
@@ -108,14 +110,14 @@ def _network_reason(error: BaseException) -> tuple[str, str, bool]:
     if any(isinstance(e, ConnectionRefusedError) for e in chain):
         return "connection refused", "check the endpoint and its port", False
     if any(isinstance(e, TimeoutError) for e in chain) or any("Timeout" in n for n in names):
-        return "no answer in time", "check the endpoint, the network and firewalls", False
+        return "timed out", "check the endpoint, the network and firewalls", False
     if any(isinstance(e, ssl.SSLError) for e in chain):
-        return "no encrypted connection", "check http:// or https:// in the endpoint", False
-    return "connection cut", "check the endpoint and the network", False
+        return "TLS connection failed", "check http:// or https:// in the endpoint", False
+    return "connection lost", "check the endpoint and the network", False
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Give the error and what it was made from; HTTP clients wrap in many ways."""
+    """Yield the exception and all exceptions that it wraps, in any of the ways HTTP clients use."""
     seen: set[int] = set()
     waiting: list[object] = [error]
     while waiting:

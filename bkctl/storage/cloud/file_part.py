@@ -1,4 +1,4 @@
-"""A part of a local file on its way to a service: never whole in memory, unless asked for."""
+"""Read a byte range of a local file for upload, without loading it all into memory."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ _PAID_STEP = 64 << 10
 _READ_SIZE = 1 << 20
 
 Problem = Callable[[OSError | None], StorageError]
-"""Builds the error of a file that cannot be read, or (None) that became shorter."""
+"""A function that builds the error for an unreadable file, or for a truncated
+one if passed None.
+"""
 
 
 class FilePart:
-    """`size` bytes of an open file from `offset` on; all reads raise what `problem` builds."""
+    """`size` bytes of an open file, starting at `offset`. `problem` builds the read errors."""
 
     def __init__(self, file: BinaryIO, offset: int, size: int, problem: Problem) -> None:
         self._file, self._offset, self._size, self._problem = file, offset, size, problem
@@ -27,7 +29,7 @@ class FilePart:
         return self._size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """The bytes from `offset` of the part on: `length` of them, or fewer where it ends."""
+        """Read `length` bytes at `offset` within the part, or fewer if the part ends first."""
         length = min(length, self._size - offset)
         if length <= 0:
             return b""
@@ -40,11 +42,11 @@ class FilePart:
         return data
 
     def data(self) -> bytes:
-        """The whole part."""
+        """Read the entire part into memory."""
         return self.read_at(0, self._size)
 
     def crc32c(self, before: int = 0, length: int | None = None) -> int:
-        """The CRC-32C of the part, or its first `length` bytes, continuing that of `before`."""
+        """Return the CRC-32C of the part or its first `length` bytes, continuing from `before`."""
         end = self._size if length is None else length
         for offset in range(0, end, _READ_SIZE):
             before = crc32c(self.read_at(offset, min(_READ_SIZE, end - offset)), before)
@@ -52,7 +54,7 @@ class FilePart:
 
 
 class FileBody:
-    """A part as a request's body: HTTP clients read it block by block; `take` slows that down."""
+    """A FilePart as a streamed HTTP request body. If set, `take` applies the rate limit."""
 
     def __init__(self, part: FilePart) -> None:
         self._part, self._at = part, 0
@@ -62,7 +64,7 @@ class FileBody:
         return len(self._part)
 
     def read(self, size: int = -1) -> bytes:
-        """Give the next bytes, at most `size` or a block of them, once they may be sent."""
+        """Wait for the rate limit, then return the next bytes: at most `size`, and one block."""
         step = BLOCK if self.take is None else _PAID_STEP
         piece = self._part.read_at(self._at, step if size < 0 else min(size, step))
         if piece and self.take is not None:
@@ -75,11 +77,11 @@ class FileBody:
             yield piece
 
     def tell(self) -> int:
-        """Tell the position, as clients ask to send a body a second time."""
+        """Return the current position, which HTTP clients need in order to resend a body."""
         return self._at
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Move; bytes sent again are paid again."""
+        """Set the position. Bytes that are sent again count against the rate limit again."""
         base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: len(self._part)}[whence]
         self._at = max(0, min(base + offset, len(self._part)))
         return self._at

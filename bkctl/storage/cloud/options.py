@@ -1,9 +1,9 @@
-"""The options that all clouds have in a storage URL's query.
+"""Parse the storage URL options that all cloud backends share.
 
-ca           a file of CA certificates, for a service whose own is signed by a private one
-chunk-size   bytes in one request of an upload: gcs 64MiB (read as they are sent), others 8MiB
-endpoint     where the service is, if not at its maker's
-timeout      seconds to wait for the next bytes of an answer, 20
+ca           a file of CA certificates, for a service whose certificate is signed by a private CA
+chunk-size   bytes per upload request; default 64MiB for gcs (streamed) and 8MiB for the others
+endpoint     the service's URL, if it is not the provider's default
+timeout      seconds to wait for the next bytes of a response; default 20
 retain…      see retention.py
 """
 
@@ -19,7 +19,7 @@ from bkctl.errors import UsageError
 from bkctl.storage.cloud.retention import retention_option
 from bkctl.storage.url import StorageSpec
 
-_OF_SYSTEMS = (
+_SYSTEM_CA_FILES = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Alpine, Arch
     "/etc/pki/tls/certs/ca-bundle.crt",  # Red Hat
     "/etc/ssl/ca-bundle.pem",  # SUSE
@@ -31,7 +31,7 @@ MAX_CONNECT_TIMEOUT = 5.0
 
 
 def check_options(spec: StorageSpec) -> None:
-    """Raise UsageError for options that cannot be meant, before anything is looked up."""
+    """Raise UsageError for invalid option values, before any request is sent."""
     endpoint_option(spec)
     timeouts_option(spec)
     chunk_size_option(spec)
@@ -39,7 +39,7 @@ def check_options(spec: StorageSpec) -> None:
 
 
 def chunk_size_option(spec: StorageSpec, multiple: int = 1, default: int = 0) -> int:
-    """Read the `chunk-size` option: bytes in one request, rounded up to what the service takes."""
+    """Return the `chunk-size` option in bytes, rounded up to a multiple of `multiple`."""
     text = spec.option("chunk-size")
     if text is None:
         return default
@@ -62,16 +62,20 @@ def timeouts_option(spec: StorageSpec) -> tuple[float, float]:
 
 
 def ca_option(spec: StorageSpec) -> str:
-    """The file of CA certificates that a service's is held against.
+    """Return the path of the CA certificates with which to verify the service's certificate.
 
-    That is the option `ca`, SSL_CERT_FILE, or what this system trusts in; else what comes with
-    Python's packages. Clients have a file each that is theirs alone, which no private CA is in.
+    The order of preference is the `ca` option, environment variables such as SSL_CERT_FILE, the
+    system's trust store, and certifi. Each client library would otherwise use its own bundle, which
+    contains no private CA.
     """
     given = spec.option("ca")
     if given is not None and not os.path.isfile(given):
-        raise UsageError(f"{spec.display}: ca: there is no file {given}")
+        raise UsageError(
+            f"{spec.display}: the file {given} in the option ca does not exist or is not a "
+            "regular file"
+        )
     variables = map(os.environ.get, ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"))
-    for path in (given, *variables, *_OF_SYSTEMS):
+    for path in (given, *variables, *_SYSTEM_CA_FILES):
         if path and os.path.isfile(path):
             return path
     return certifi.where()

@@ -1,10 +1,10 @@
-"""How long the files of a backup cannot be deleted, if the URL of a cloud asks for that.
+"""Parse the cloud URL options that protect a backup's files from deletion.
 
-retain        a span of time from when the backup is published: 30d, 12w
-retain-mode   governance   who has a right to that can end it before its time; the default
-              compliance   nobody can, the owner of the account neither
+retain        the retention period, counted from when the backup is finalized: 30d, 12w
+retain-mode   governance   a privileged user can end the retention early; the default
+              compliance   no user can end it early, not even the account's owner
 
-S3 calls these so too; they are Unlocked and Locked at Google's, unlocked and locked at Azure's.
+These are S3's names. GCS calls the modes Unlocked and Locked, and Azure unlocked and locked.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from bkctl.errors import UsageError
 from bkctl.storage.url import StorageSpec
 
 GOVERNANCE, COMPLIANCE = "governance", "compliance"
-KEPT = "a retention policy or legal hold protects it; wait for its end, or change it"
-"""What to do about an object that cannot be deleted or replaced."""
+KEPT = "a retention policy or legal hold protects the object; wait until it ends, or change it"
+"""The remedy for an object that cannot be deleted or replaced."""
 
-_MAX_DAYS = 36500  # what services take
+_MAX_DAYS = 36500  # the maximum that the services accept
 
 
 class Retention(Struct, frozen=True):
-    """What a URL asks for; `mode` is one of the two above."""
+    """A retention period and its mode, which is GOVERNANCE or COMPLIANCE."""
 
     span: timedelta
     mode: str = GOVERNANCE
 
     def until(self) -> datetime:
-        """When what is kept from now on can be deleted."""
+        """Return the time at which a retention period that starts now ends."""
         return datetime.now(timezone.utc) + self.span
 
 
@@ -40,7 +40,9 @@ def retention_option(spec: StorageSpec) -> Retention | None:
     text, mode = spec.option("retain"), spec.option("retain-mode")
     if text is None:
         if mode is not None:
-            raise UsageError(f"{spec.display}: retain-mode belongs to retain, such as retain=30d")
+            raise UsageError(
+                f"{spec.display}: retain-mode requires the option retain, such as retain=30d"
+            )
         return None
     try:
         seconds = parse_duration(text)

@@ -1,4 +1,4 @@
-"""The upload of a file in chunks, which outlives a failed call."""
+"""Define chunked file uploads that can resume after a failed call."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bkctl.storage.cloud.file_part import FilePart
 
 
 class Identity(Struct, frozen=True):
-    """Tells whether a local file is still the one an upload began with."""
+    """The attributes of a local file that show whether it has changed since an upload started."""
 
     device: int
     inode: int
@@ -21,37 +21,37 @@ class Identity(Struct, frozen=True):
 
     @classmethod
     def of(cls, file: BinaryIO) -> Identity:
-        """The identity of an open file."""
+        """Return the identity of an open file."""
         status = os.fstat(file.fileno())
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
 
 class Upload(Protocol):
-    """A file's upload under way; `offset` bytes of it are stored so far."""
+    """A file upload in progress, of which `offset` bytes are stored so far."""
 
     @property
     def offset(self) -> int:
-        """Where the next chunk begins."""
+        """The file offset at which the next chunk starts."""
 
     def resume(self, file: BinaryIO) -> None:
-        """Find out, after a failure, where to go on; moves `offset` to there."""
+        """Determine where to resume after a failure, and set `offset` accordingly."""
 
     def send(self, part: FilePart) -> None:
-        """Store the next chunk, or a beginning of it, and move `offset`."""
+        """Upload the next chunk, or as much of it as the service accepts, and advance `offset`."""
 
     def complete(self) -> None:
-        """Make the object of all chunks, and check it against what was read."""
+        """Assemble the object from its chunks, and verify it against the local file."""
 
     def abort(self) -> None:
-        """Let the service forget it."""
+        """Cancel the upload, so that the service discards its chunks."""
 
 
 class UploadLostError(TransientError):
-    """The service no longer knows, or damaged, an upload: it must begin anew."""
+    """The service lost or corrupted an upload, which must restart from the beginning."""
 
 
 class UnfinishedUpload(Struct):
-    """An upload between calls; `furthest` is the largest offset that was ever reached."""
+    """The state of an upload between attempts; `furthest` is the largest offset ever reached."""
 
     identity: Identity
     upload: Upload | None = None

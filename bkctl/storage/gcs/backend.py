@@ -1,8 +1,8 @@
-"""Google Cloud Storage, or an emulator of it.
+"""Store objects in Google Cloud Storage or an emulator.
 
-Every object is written under a generation precondition (0: there must be none), so no two writers
-can replace each other's object unnoticed; and the CRC-32C of what was read here is compared with
-that of what is stored there. The client's own retries are off: retry.py has the one policy.
+Every write has a generation precondition (0 means that the object must not exist), so two writers
+cannot silently overwrite each other. The CRC-32C of the local data is compared with that of the
+stored object. The client's retries are disabled in favour of retry.py.
 """
 
 from __future__ import annotations
@@ -56,16 +56,16 @@ from bkctl.storage.retry import RetryStorage
 from bkctl.storage.url import StorageSpec
 
 _DEFAULT_ENDPOINT = "https://storage.googleapis.com"
-# Else the client asks for the bucket itself, behind our back: a request that nothing needs, and
-# that few have the right to make.
+# Otherwise the client fetches the bucket's metadata, an unnecessary request that few credentials
+# are allowed to make.
 os.environ.setdefault("DISABLE_GCS_PYTHON_CLIENT_OTEL_BUCKET_METADATA", "true")
 _CONTENT_TYPE = "application/octet-stream"
 
 
 def open_storage(spec: StorageSpec) -> Storage:
-    """Open a bucket, with retries and the rate limit of `spec`. Sends no request for objects.
+    """Open a bucket with retries and the rate limit of `spec`, without accessing any object.
 
-    Raises UsageError for a bad option, StorageError where there are no credentials.
+    Raises UsageError for an invalid option, and StorageError if no credentials are found.
     """
     return RetryStorage(open_bucket(spec))
 
@@ -151,14 +151,14 @@ class GcsStorage(CloudStorage):
             except NotFound:
                 raise not_found(self.url, name) from None
         if len(data) != length:
-            raise damaged(self.url, name, f"{len(data)} bytes came of {length}")
+            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
         if length == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "came damaged (its crc32c is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
         return bytes(data)
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
-        del size  # the service counts from the end
-        # The client's own download does not tell the object's size.
+        del size  # the service supports ranges relative to the end
+        # The client's download method does not return the object's size.
         url = f"{self._endpoint}/download/storage/v1{self._blob(name).path}?alt=media"
         headers = {"Range": f"bytes=-{length}", "Accept-Encoding": "gzip"}
         with self._reporting(name, "cannot be read"):
@@ -167,7 +167,7 @@ class GcsStorage(CloudStorage):
                 if answer.status_code == 404:
                     raise not_found(self.url, name)
                 if answer.status_code == 416:
-                    return None  # there is nothing to be read of an empty object
+                    return None  # an empty object has no byte range to read
                 if not answer.ok:
                     raise from_http_response(answer)  # type: ignore[no-untyped-call]
                 stored = part_of(answer.headers)
@@ -175,20 +175,20 @@ class GcsStorage(CloudStorage):
                     return None
                 data = answer.raw.read(length + 1, decode_content=False)
         if len(data) != min(length, stored.size):
-            raise damaged(self.url, name, f"{len(data)} bytes came of {length}")
+            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
         if len(data) == stored.size and stored.crc32c not in (None, crc32c(data)):
-            raise damaged(self.url, name, "came damaged (its crc32c is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
         return stored, data
 
     def _check_place(self) -> None:
         if self._retention is not None:
-            with self._reporting("", "cannot be asked for its retention"):
+            with self._reporting("", "cannot read the bucket's retention settings"):
                 check_bucket(self.url, self._bucket, self._timeout)
 
     def _retain(self, name: str, until: datetime) -> None:
         assert self._retention is not None
         blob = self._blob(name)
-        with self._reporting(name, "cannot be kept from deletion"):
+        with self._reporting(name, "cannot be protected from deletion"):
             retain(blob, self._retention, until)
             blob.patch(retry=None, timeout=self._timeout)
 
@@ -233,11 +233,14 @@ class GcsStorage(CloudStorage):
             stored = _stored(blob)
         self.check_stored(name, stored, len(data), crc)
         if exclusive and until is None and stored.kept_until > stored.modified:
-            # Few may ask for the bucket's policy beforehand; this was to be a lock.
+            # Few credentials may read the bucket's policy in advance, so detect it here: this
+            # object was meant to be a repository lock, but cannot be deleted.
             raise no_lock(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """What is there under these names is not looked up, as there is nothing."""
+        """Save files without looking up their generations, because the names
+        are known to be new.
+        """
         names = {f"{folder}/{name}" for name in files}
         self._new_names |= names
         try:
@@ -267,26 +270,30 @@ class GcsStorage(CloudStorage):
         return SessionUpload(self, Session(str(url), self._session, self._timeout), name, size)
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """After a refused precondition: return if what is there is what we wanted there.
+        """Check, after a failed precondition, that the stored object is the one being written.
 
-        An attempt of ours may have come through without an answer. Raises StorageError if another
-        writer was there.
+        An earlier attempt may have succeeded without a response. Raises StorageError if another
+        writer has changed the object.
         """
         stored = self._head(name)
         if stored is None or (stored.size, stored.crc32c) != (size, crc):
-            raise status_failure(self.url, name, "was replaced by another writer meanwhile", 412)
+            raise status_failure(
+                self.url, name, "was replaced by another writer during the upload", 412
+            )
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
-        """Compare what was stored with what was sent; remove it, as a TransientError, if wrong."""
+        """Delete the stored object and raise TransientError if its size or checksum is wrong."""
         if stored.size == size and stored.crc32c in (None, crc):
             return
-        doing = "was stored damaged and cannot be removed"
-        # Gone, or replaced by someone else's: nothing to remove.
+        doing = "was corrupted during upload and cannot be removed"
+        # If the object is gone or another writer has replaced it, there is nothing to remove.
         with self._reporting(name, doing), suppress(NotFound, PreconditionFailed):
             self._blob(name).delete(
                 if_generation_match=int(stored.version), retry=None, timeout=self._timeout
             )
-        raise damaged(self.url, name, "was stored damaged (its crc32c is wrong) and removed")
+        raise damaged(
+            self.url, name, "was corrupted during upload (crc32c mismatch) and has been removed"
+        )
 
     def _delete(self, name: str) -> None:
         with self._reporting(name, "cannot be deleted"), suppress(NotFound):
@@ -300,9 +307,9 @@ class GcsStorage(CloudStorage):
                     for name in names:
                         self._blob(name).delete(retry=None, timeout=self._timeout)
             except ValueError:
-                return None  # emulators answer to none of what a batch has
-            told = zip(names, batch._responses, strict=True)
-            return [name for name, answer in told if answer.status_code not in (200, 204, 404)]
+                return None  # emulators do not answer the requests in a batch
+            responses = zip(names, batch._responses, strict=True)
+            return [name for name, answer in responses if answer.status_code not in (200, 204, 404)]
 
     def _delete_version(self, name: str, version: str) -> None:
         with self._reporting(name, "cannot be deleted"):
@@ -314,13 +321,13 @@ class GcsStorage(CloudStorage):
                 raise changed(self.url, name) from None
 
     def remove_folder(self, name: str) -> None:
-        """Only buckets with a hierarchical namespace have any."""
+        """Remove empty directories, which exist only in buckets with a hierarchical namespace."""
         url = f"{self._endpoint}/storage/v1{self._bucket.path}/folders"
         inside = {"prefix": f"{self._key(name)}/"}
         with self._reporting(name, "cannot be removed"):
             answer = self._session.get(url, params=inside, timeout=self._timeout)
             found = answer.json().get("items", ()) if _is_done(answer) else ()
-            # What is in a folder goes before it.
+            # Delete subdirectories before their parents.
             for folder in sorted((str(item["name"]) for item in found), reverse=True):
                 path = f"{url}/{quote(folder, safe='')}"
                 _is_done(self._session.delete(path, timeout=self._timeout))
@@ -336,10 +343,10 @@ class GcsStorage(CloudStorage):
             raise
         except GoogleAPICallError as e:
             status = int(e.code or 0)
-            told = getattr(e.response, "headers", {}).get("Retry-After")
-            raise self.answer_failure(name, what, status, _message(e), told) from e
+            retry_after = getattr(e.response, "headers", {}).get("Retry-After")
+            raise self.answer_failure(name, what, status, _message(e), retry_after) from e
         except DataCorruption as e:
-            raise damaged(self.url, name, "was sent or received damaged (wrong checksum)") from e
+            raise damaged(self.url, name, "was corrupted in transit (wrong checksum)") from e
         except TransportError as e:
             raise network_failure(self.url, name, what, "the token server", e) from e
         except GoogleAuthError as e:
@@ -355,13 +362,13 @@ class GcsStorage(CloudStorage):
         ) as e:
             raise self.network_failure(name, what, e) from e
         except (ValueError, KeyError, RecursionError) as e:
-            # An answer that is no JSON, nested without end, or lacks what every answer has.
-            raise damaged(self.url, name, f"{what} (the answer came damaged)") from e
+            # The response is not JSON, is nested too deeply, or is missing a required field.
+            raise damaged(self.url, name, f"{what} (the response is malformed)") from e
 
     def answer_failure(
         self, name: str, what: str, status: int, message: str, retry_after: str | None = None
     ) -> StorageError:
-        """Build the error of an answer that refuses a request; with its header Retry-After."""
+        """Build the error for an HTTP error response; `retry_after` is its Retry-After header."""
         text = message.lower()
         was_damaged = status == 400 and any(word in text for word in ("crc32c", "checksum", "hash"))
         check = KEPT if status == 403 and "retention policy" in text else ""
@@ -377,7 +384,7 @@ class GcsStorage(CloudStorage):
         )
 
     def network_failure(self, name: str, what: str, error: BaseException) -> StorageError:
-        """Build the error of a request without a whole answer."""
+        """Build the error for a request that received no complete response."""
         return network_failure(self.url, name, what, self._endpoint, error)
 
 
@@ -393,14 +400,14 @@ def _stored(blob: Any) -> Stored:
 
 
 def _is_done(answer: requests.Response) -> bool:
-    """Whether the service did it; raises GoogleAPICallError where it may do so later."""
+    """Return whether a request succeeded; raise GoogleAPICallError if it is worth retrying."""
     if answer.status_code in TRANSIENT_STATUSES:
         raise from_http_response(answer)  # type: ignore[no-untyped-call]
     return answer.ok
 
 
 def _message(error: GoogleAPICallError) -> str:
-    """Give the service's own words; the exception's text would show the URL."""
+    """Return the service's error message, because the exception's own text contains the URL."""
     try:
         body = error.response.json()["error"]
         return str(body["message"] if isinstance(body, dict) else body)
@@ -408,7 +415,7 @@ def _message(error: GoogleAPICallError) -> str:
         return ""
 
 
-# What GCS tells of an object in the headers of an answer that has a part of it.
+# GCS describes an object in these headers of the response to a range request:
 #
 # Content-Range      bytes 300-399/400
 # X-Goog-Generation  1797702226217664
@@ -417,9 +424,13 @@ def _message(error: GoogleAPICallError) -> str:
 
 
 def part_of(headers: Mapping[str, str]) -> Stored | None:
-    """The object, or None if its size or generation is not told; ValueError for other nonsense."""
-    whole = f"bytes -/{headers.get('Content-Length', '')}"
-    size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", headers.get("Content-Range", whole))
+    """Read an object's size, generation, modification time and CRC-32C from response headers.
+
+    Returns None if the size or generation is missing or malformed. Raises ValueError if another
+    header cannot be parsed.
+    """
+    default_range = f"bytes -/{headers.get('Content-Length', '')}"
+    size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", headers.get("Content-Range", default_range))
     generation = headers.get("X-Goog-Generation", "")
     if size is None or not re.fullmatch("[0-9]+", generation):
         return None
@@ -433,48 +444,58 @@ def part_of(headers: Mapping[str, str]) -> Stored | None:
     )
 
 
-# Retention at Google's: whether a bucket has it, and until when it keeps an object.
+# GCS has two kinds of retention:
 #
-#     of an object   what is wanted here: each has its own retention
-#     of a bucket    all that is in it can be neither replaced nor deleted, and so no lock
+#     per object   each object has its own retention period; the option retain uses this
+#     per bucket   no object can be replaced or deleted, so a repository lock cannot work
 #
 # Source: Google Cloud Storage documentation, "Object Retention Lock" and "Bucket Lock".
 
 
 def check_bucket(url: str, bucket: Any, timeout: tuple[float, float]) -> None:
-    """Raise StorageError unless objects in the bucket can have a retention of their own.
+    """Raise StorageError unless the bucket supports per-object retention.
 
-    And what the client raises.
+    Other client exceptions propagate.
     """
     try:
         bucket.reload(retry=None, timeout=timeout)
     except NotFound:
-        return  # whoever writes there is told
+        return  # the first write reports the missing bucket
     except Forbidden as e:
-        what = "may not be asked for its retention, which the option retain needs"
-        raise failure(url, "", what, "allow storage.buckets.get, or leave it out") from e
+        what = (
+            "permission denied to read the bucket's retention settings, which the option "
+            "retain needs"
+        )
+        raise failure(
+            url, "", what, "allow storage.buckets.get, or remove the option retain"
+        ) from e
     if bucket.retention_period or bucket.default_event_based_hold:
         raise no_lock(url)
     if bucket.object_retention_mode != "Enabled":
-        what = "the bucket has no object retention, so the option retain cannot be met"
-        raise failure(url, "", what, "turn it on, or leave the option out")
+        what = "the bucket does not have object retention enabled, which the option retain needs"
+        raise failure(url, "", what, "enable object retention, or remove the option retain")
 
 
 def no_lock(url: str) -> StorageError:
-    """The error for a bucket that keeps all it is given."""
-    what = "the bucket's own retention policy or hold lets no lock be renewed or released"
-    check = "take it off, and keep backups by the option retain, such as retain=30d"
+    """Build the error for a bucket whose retention policy prevents repository locks."""
+    what = (
+        "the repository lock cannot be renewed or released under the bucket's own retention "
+        "policy or hold"
+    )
+    check = (
+        "remove the policy or hold, and protect backups with the option retain, such as retain=30d"
+    )
     return failure(url, "", what, check)
 
 
 def retain(blob: Any, retention: Retention, until: datetime) -> None:
-    """Have an object kept until then, by the next request that is made for it."""
+    """Set a blob's retention to end at `until`; the next request for the blob applies it."""
     blob.retention.mode = "Locked" if retention.mode == COMPLIANCE else "Unlocked"
     blob.retention.retain_until_time = until
 
 
 def kept_until(blob: Any) -> float:
-    """Until when an object is kept, as ObjectInfo has it."""
+    """Return the Unix time until which an object is retained: infinity for a hold, 0 if none."""
     if blob.temporary_hold or blob.event_based_hold:
         return math.inf
     known = (blob.retention_expiration_time, blob.retention.retain_until_time)

@@ -1,4 +1,4 @@
-"""How requests to Google Cloud Storage are sent: with whose credentials, and how fast."""
+"""Create HTTP sessions for Google Cloud Storage, with credentials and rate limiting."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from bkctl.storage.url import StorageSpec
 
 _SCOPES = ("https://www.googleapis.com/auth/devstorage.read_write",)
 _RETAIN_SCOPES = ("https://www.googleapis.com/auth/devstorage.full_control",)
-"""What it takes to change objects that are there, and so to keep them from deletion."""
+"""The OAuth scopes needed to modify existing objects, and so to set their retention."""
 
 _CONNECTIONS = 16
 _THROTTLED_FROM = 4096
 _MAX_CREDENTIALS = 1 << 20
 _PAUSES = (1.0, 2.0, 4.0, 8.0)
 
-# Its warnings come before every error that we raise, and would be printed beside it.
+# google.auth logs a warning before each error that bkctl reports, which would duplicate it.
 logging.getLogger("google.auth").addHandler(logging.NullHandler())
 
 
@@ -71,11 +71,11 @@ def open_anonymous_session() -> requests.Session:
 
 
 def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
-    """A session with the credentials that `spec` names, else those found; sends nothing.
+    """Return a session with the credentials in `spec`, or else the default credentials.
 
-    Raises StorageError where there are none.
+    Sends no request to the storage. Raises StorageError if no credentials are found.
     """
-    # Tokens are asked for in a session of their own.
+    # Access tokens are requested in a separate session.
     tokens = requests.Session()
     tokens.mount("https://", Adapter(None, ca_option(spec)))
     return AuthorizedSession(  # type: ignore[no-untyped-call]
@@ -88,12 +88,12 @@ def _credentials(spec: StorageSpec, endpoint: str) -> Any:
     scopes = _SCOPES if spec.option("retain") is None else _RETAIN_SCOPES
     try:
         if path is not None:
-            return _loaded(path, scopes)
+            return _load_credentials_file(path, scopes)
         host = urlsplit(endpoint).hostname or ""
         if host != "googleapis.com" and not host.endswith(".googleapis.com"):
-            # An emulator; the real credentials are none of its business.
+            # This is an emulator, which must not receive the real credentials.
             return AnonymousCredentials()  # type: ignore[no-untyped-call]
-        return _found(scopes)
+        return _default_credentials(scopes)
     except (DefaultCredentialsError, GoogleAuthError, ValueError, RecursionError, OSError) as e:
         # The exception's text quotes paths and, at times, contents.
         if path is not None:
@@ -101,17 +101,18 @@ def _credentials(spec: StorageSpec, endpoint: str) -> Any:
         else:
             what = "there are no credentials"
             check = (
-                "set GOOGLE_APPLICATION_CREDENTIALS, run `gcloud auth application-default login`, "
-                "or give ?credentials-file="
+                "set GOOGLE_APPLICATION_CREDENTIALS, run `gcloud auth application-default "
+                "login`, or add ?credentials-file=PATH to the storage URL"
             )
         why = e.strerror if isinstance(e, UnfitFileError) else type(e).__name__
         raise failure(spec.display, "", f"{what} ({why})", check) from e
 
 
-def _found(scopes: Sequence[str]) -> Any:
-    """The credentials that Google's client finds.
+def _default_credentials(scopes: Sequence[str]) -> Any:
+    """Return Google's Application Default Credentials.
 
-    In Kubernetes the server that gives them may take some seconds longer to start than a container.
+    In Kubernetes the lookup is retried, because the metadata server may start a few seconds after
+    the container.
     """
     for pause in _PAUSES if os.environ.get("KUBERNETES_SERVICE_HOST") else ():
         with suppress(DefaultCredentialsError):
@@ -120,19 +121,20 @@ def _found(scopes: Sequence[str]) -> Any:
     return google.auth.default(scopes=scopes)[0]
 
 
-def _loaded(path: str, scopes: Sequence[str]) -> Any:
+def _load_credentials_file(path: str, scopes: Sequence[str]) -> Any:
     document = json.loads(read_small(path, _MAX_CREDENTIALS))
     with warnings.catch_warnings():
-        # It warns of files from strangers, as a file may name the server that gets its secret;
-        # this one is the user's own choice.
+        # The library warns about untrusted files, which can name the server that receives the
+        # secret. The user chose this file.
         warnings.simplefilter("ignore", DeprecationWarning)
         return google.auth.load_credentials_from_dict(document, scopes=scopes)[0]  # type: ignore[no-untyped-call]
 
 
 class Adapter(HTTPAdapter):
-    """Sends request bodies no faster than granted; does not try again.
+    """An HTTP adapter that applies the rate limit to request bodies and never retries.
 
-    `ca` is the file of certificates to trust in. A session's own gives way to variables.
+    `ca` is the file of trusted certificates. It is set here because environment variables would
+    override a session's setting.
     """
 
     def __init__(self, take: Callable[[int], None] | None, ca: str) -> None:
@@ -147,7 +149,7 @@ class Adapter(HTTPAdapter):
     ) -> requests.Response:
         body: Any = request.body
         if isinstance(body, FileBody):
-            # A request sent a second time, with a fresh token, begins its body anew.
+            # A request that is resent with a fresh token must restart its body.
             body.seek(0)
             body.take = self._take
             request.headers.pop("Transfer-Encoding", None)

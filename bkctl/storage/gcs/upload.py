@@ -1,11 +1,11 @@
-"""The upload of a file to Google Cloud Storage in chunks, under a resumable session.
+"""Upload a file to Google Cloud Storage in chunks, in a resumable session.
 
     PUT <session>  Content-Range: bytes 0-8388607/20971520    308  Range: bytes=0-8388607
     PUT <session>  Content-Range: bytes */20971520            308  Range: bytes=0-N   (how far?)
     PUT <session>  Content-Range: bytes 16777216-…/20971520   200  the object's metadata
 
-`Range` tells the bytes that are stored, which may be fewer than were sent. All chunks but the last
-are multiples of 256 KiB. The session's URL is a ticket by itself: it is shown nowhere.
+`Range` reports the bytes that are stored, which may be fewer than were sent. Every chunk except the
+last is a multiple of 256 KiB. The session URL grants access by itself, so it is never shown.
 
 Source: Google Cloud Storage documentation, "Perform resumable uploads".
 """
@@ -40,7 +40,7 @@ _READ_SIZE = 1 << 20
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Session:
-    """Where a session's requests go, and how."""
+    """The URL, HTTP session and timeouts of a resumable upload."""
 
     url: str
     http: requests.Session
@@ -48,29 +48,29 @@ class Session:
 
 
 class GcsUploadTarget(Protocol):
-    """What an upload needs of the storage it belongs to."""
+    """The storage interface that a SessionUpload uses."""
 
     @property
     def url(self) -> str:
-        """For errors."""
+        """The storage URL, for error messages."""
 
     def answer_failure(
         self, name: str, what: str, status: int, message: str, retry_after: str | None = None
     ) -> StorageError:
-        """Build the error of an answer that refuses a request."""
+        """Build the error for an HTTP error response."""
 
     def network_failure(self, name: str, what: str, error: BaseException) -> StorageError:
-        """Build the error of a request without a whole answer."""
+        """Build the error for a request that received no complete response."""
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """Return if the object that stands there is the one that was to be written."""
+        """Raise StorageError unless the stored object has this size and checksum."""
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
-        """Raise TransientError, and remove the object, if it is not what was sent."""
+        """Delete the stored object and raise TransientError if its size or checksum is wrong."""
 
 
 class SessionUpload:
-    """A resumable upload. `crc` is always that of the first `offset` bytes of the file."""
+    """A resumable GCS upload that tracks the CRC-32C of the first `offset` bytes of the file."""
 
     def __init__(self, owner: GcsUploadTarget, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size
@@ -80,16 +80,16 @@ class SessionUpload:
 
     @property
     def offset(self) -> int:
-        """Bytes that the service has stored."""
+        """The number of bytes that the service has stored."""
         return self._offset
 
     def send(self, part: FilePart) -> None:
-        """Send one chunk; the last one makes the object."""
+        """Upload one chunk; the last chunk completes the object."""
         end = self._offset + len(part)
         headers = {"Content-Range": f"bytes {self._offset}-{end - 1}/{self._size}"}
         crc = part.crc32c(self._crc)
         if end == self._size:
-            # So the service refuses a damaged file before anyone can see it.
+            # This lets the service reject a corrupt upload before it becomes visible.
             headers["X-Goog-Hash"] = "crc32c=" + base64.b64encode(crc.to_bytes(4, "big")).decode()
         response = self._put(FileBody(part), headers)
         if response.status_code == http.client.PRECONDITION_FAILED and end == self._size:
@@ -99,21 +99,23 @@ class SessionUpload:
             return
         reached = self._reached(response)
         if not self._offset <= reached <= end:
-            raise self._lost(f"{_WHAT} (the service has {reached} bytes of {end})")
+            raise self._lost(
+                f"{_WHAT} (the service reports {reached} bytes stored after {end} were sent)"
+            )
         if reached == self._offset:
-            what = f"{_WHAT} (the service took nothing of a chunk)"
+            what = f"{_WHAT} (the service stored no bytes of a chunk)"
             raise status_failure(self._owner.url, self._name, what, 503)
         self._crc = crc if reached == end else part.crc32c(self._crc, reached - self._offset)
         self._offset = reached
 
     def resume(self, file: BinaryIO) -> None:
-        """Ask how far the service has come, and compute the checksum of up to there."""
+        """Ask the service how many bytes it has stored, and update the checksum to that offset."""
         if self._offset == self._size:
             return
         response = self._put(b"", {"Content-Range": f"bytes */{self._size}"})
         reached = self._reached(response)
         if not self._offset <= reached <= self._size:
-            raise self._lost(f"{_WHAT} (the service has forgotten a part of it)")
+            raise self._lost(f"{_WHAT} (the service lost part of the upload)")
         while self._offset < reached:
             length = min(_READ_SIZE, reached - self._offset)
             try:
@@ -128,11 +130,11 @@ class SessionUpload:
             self._offset += len(data)
 
     def complete(self) -> None:
-        """Compare the object with what was read here."""
+        """Verify the stored object's size and checksum against the local file."""
         if self._is_ours:
             return
         if self._stored is None:
-            raise self._lost(f"{_WHAT} (the service did not complete it)")
+            raise self._lost(f"{_WHAT} (the service did not complete the upload)")
         try:
             self._owner.check_stored(self._name, self._stored, self._size, self._crc)
         except TransientError as e:
@@ -174,7 +176,9 @@ class SessionUpload:
             raise self._owner.network_failure(self._name, _WHAT, e) from e
 
     def _reached(self, response: requests.Response) -> int:
-        """Read from an answer how many bytes are stored; keeps what it says of the object."""
+        """Return the number of bytes stored according to a response, and keep
+        any object metadata.
+        """
         status = response.status_code
         if status in (http.client.OK, http.client.CREATED):
             self._stored = self._read_metadata(response)
@@ -182,8 +186,10 @@ class SessionUpload:
         if status == http.client.PERMANENT_REDIRECT:
             found = re.fullmatch(r"bytes=0-([0-9]+)", response.headers.get("Range", ""))
             return int(found[1]) + 1 if found else 0
-        told = response.headers.get("Retry-After")
-        error = self._owner.answer_failure(self._name, _WHAT, status, _message(response), told)
+        retry_after = response.headers.get("Retry-After")
+        error = self._owner.answer_failure(
+            self._name, _WHAT, status, _message(response), retry_after
+        )
         if status in _LOST or (status == 400 and isinstance(error, TransientError)):
             raise UploadLostError(str(error)) from None
         raise error
@@ -198,10 +204,12 @@ class SessionUpload:
                 crc32c=int.from_bytes(base64.b64decode(body["crc32c"]), "big"),
             )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as e:
-            raise self._lost(f"{_WHAT} (the answer came damaged)") from e
+            raise self._lost(f"{_WHAT} (the response is malformed)") from e
 
     def _lost(self, what: str) -> UploadLostError:
-        line = failure(self._owner.url, self._name, what, "check the network if this comes again")
+        line = failure(
+            self._owner.url, self._name, what, "if this happens again, check the network"
+        )
         return UploadLostError(str(line))
 
 

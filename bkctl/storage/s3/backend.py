@@ -1,9 +1,9 @@
-"""S3, and services that speak its protocol.
+"""Store objects in Amazon S3 or a compatible service.
 
-Bodies are sent with their CRC-32C, which the service checks and repeats in its answer; one that
-does not is held to the MD5 in its ETag instead. Of an object in parts a service has no checksum of
-the whole, so ours goes into the object's metadata, and whole reads are checked against it. The
-client's own retries are off: retry.py has the one policy.
+Request bodies are sent with their CRC-32C, which the service verifies and returns. If it does not
+return one, the MD5 in its ETag is checked instead. The service has no checksum for an entire
+multipart object, so bkctl stores its own in the object's metadata and verifies complete reads
+against it. The client's retries are disabled in favour of retry.py.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ _PUT_OPTIONS = {
 
 
 def open_storage(spec: StorageSpec) -> Storage:
-    """Open a bucket, with retries and the rate limit of `spec`. Sends no request for objects.
+    """Open a bucket with retries and the rate limit of `spec`, without accessing any object.
 
-    Raises UsageError for a bad option, StorageError for a profile that is not there.
+    Raises UsageError for an invalid option, and StorageError if the profile does not exist.
     """
     return RetryStorage(open_bucket(spec))
 
@@ -78,25 +78,25 @@ def open_bucket(spec: StorageSpec) -> S3Storage:
 
 
 class _Throttle:
-    """Makes the HTTP client read bodies no faster than granted; called once all is signed."""
+    """A botocore hook that applies the rate limit to a request's body after it is signed."""
 
     def __init__(self, take: Callable[[int], None]) -> None:
         self._take = take
 
     def __call__(self, request: Any, **_: object) -> None:
         body = request.body
-        # The client wraps what it is given as bytes.
+        # The client wraps a bytes body in a BytesIO.
         data = body.getbuffer() if isinstance(body, BytesIO) else body
         if isinstance(data, (bytes, bytearray, memoryview)) and len(data) >= _THROTTLED_FROM:
             request.body = ThrottledBody(data, self._take)
 
 
 class _NoConditionsError(Exception):
-    """The service knows no conditions."""
+    """The service does not support conditional writes."""
 
 
 class S3Storage(CloudStorage):
-    """Objects in a bucket of S3."""
+    """Storage in an S3 bucket, without retries."""
 
     most_deletes = 1000
     chunk_multiple = MIN_PART_SIZE
@@ -106,9 +106,9 @@ class S3Storage(CloudStorage):
         self._spec, self._renewing, self._renewed_at = spec, Lock(), -math.inf
         self._client: S3Client | None = None
         with suppress(TransientError):
-            self._client = self._connected()  # else with the first call, which is tried again
+            self._client = self._connected()  # on failure, the first call connects with retries
         self._bucket, self.sums = spec.bucket, SentChecksums()
-        # What the service turns out to know: see `_check_place`.
+        # `_check_place` determines whether the service really supports conditional writes.
         self._has_conditions = True
         self._put_options: dict[str, Any] = {
             parameter: value
@@ -121,7 +121,7 @@ class S3Storage(CloudStorage):
 
     @property
     def client(self) -> S3Client:
-        """How the service is reached now. Raises TransientError where credentials do not come."""
+        """The current S3 client. Raises TransientError if credentials cannot be obtained."""
         if self._client is None:
             self._client = self._connected()
         return self._client
@@ -147,7 +147,7 @@ class S3Storage(CloudStorage):
             except ClientError as e:
                 if status_of(e) == 404:
                     return None
-                self._ask_why(key, e)
+                self._raise_detailed_error(key, e)
                 raise
             return Stored(
                 size=found["ContentLength"],
@@ -157,8 +157,8 @@ class S3Storage(CloudStorage):
                 kept_until=kept_until(found),
             )
 
-    def _ask_why(self, key: str, error: ClientError) -> None:
-        """Raise what a refusal means: answers to HEAD have no body that tells it."""
+    def _raise_detailed_error(self, key: str, error: ClientError) -> None:
+        """Repeat a refused HEAD as a GET to raise its cause, as HEAD responses have no body."""
         if status_of(error) in (400, 401, 403):
             self.client.get_object(Bucket=self._bucket, Key=key, Range="bytes=0-0")["Body"].close()
 
@@ -193,13 +193,13 @@ class S3Storage(CloudStorage):
         part = f"bytes={offset}-{offset + length - 1}"
         found, data = self._fetch(name, Range=part, IfMatch=stored.version)
         if len(data) != length:
-            raise damaged(self.url, name, f"{len(data)} bytes came of {length}")
+            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
         if length == stored.size and not is_content(data, stored, found):
-            raise damaged(self.url, name, "came damaged (its checksum is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
-        del size  # the service counts from the end
+        del size  # the service supports ranges relative to the end
         found, data = self._fetch(name, Range=f"bytes=-{length}")
         with self.reporting(name, "cannot be read"):
             stored = part_of(found)
@@ -208,13 +208,15 @@ class S3Storage(CloudStorage):
         if len(data) < stored.size:
             return stored, data
         if stored.crc32c is None and not has_md5(found):
-            return None  # the service may tell a checksum to who asks for the object itself
+            return None  # a HEAD request may return a checksum
         if not is_content(data, stored, found):
-            raise damaged(self.url, name, "came damaged (its checksum is wrong)")
+            raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return stored, data
 
     def _fetch(self, name: str, **which: str) -> tuple[Mapping[str, Any], bytes]:
-        """Read a part of an object; the service's answer, and the bytes. Nothing has no part."""
+        """Read a byte range and return the response and its bytes; both are
+        empty if unsatisfiable.
+        """
         key = self._key(name)
         with self.reporting(name, "cannot be read"):
             try:
@@ -229,17 +231,17 @@ class S3Storage(CloudStorage):
                 return found, body.read()
 
     def _check_place(self) -> None:
-        # A bucket that keeps all it is given does no harm: it keeps versions, and what is replaced
-        # or deleted is one of them.
+        # A default retention rule does not block the repository lock: such a bucket is versioned,
+        # and replacing or deleting an object only hides the retained version.
         if self._retention is not None:
             check_bucket(self.url, self.client, self._bucket, self._retention.mode)
         if not is_amazon(self.client.meta.endpoint_url):
-            self._has_conditions = self._keeps_conditions()
+            self._has_conditions = self._supports_conditional_writes()
 
-    def _keeps_conditions(self) -> bool:
-        """Whether the service writes an object only if there is none, where that is asked for.
+    def _supports_conditional_writes(self) -> bool:
+        """Test whether the service honours `If-None-Match: *` on writes.
 
-        Some refuse to be asked, and some write it all the same.
+        Some services reject the header, and some ignore it and overwrite the object.
         """
         key = f"{self._root}{TEMPORARY_PREFIX}condition-{secrets.token_hex(8)}"
         place: dict[str, Any] = {"Bucket": self._bucket, "Key": key}
@@ -257,7 +259,7 @@ class S3Storage(CloudStorage):
 
     def _retain(self, name: str, until: datetime) -> None:
         key = self._key(name)
-        with self.reporting(name, "cannot be kept from deletion"):
+        with self.reporting(name, "cannot be protected from deletion"):
             self.client.put_object_retention(
                 Bucket=self._bucket,
                 Key=key,
@@ -295,7 +297,7 @@ class S3Storage(CloudStorage):
             self._put_body(name, data, settings)
 
     def _check_version(self, name: str, version: str | None) -> None:
-        """Raise unless an object is still that version; None is that there is none."""
+        """Raise unless the object still has `version`; None means that it must not exist."""
         stored = self._head(name)
         if version is None and stored is not None:
             raise already_exists(self.url, name)
@@ -305,7 +307,7 @@ class S3Storage(CloudStorage):
     def _put_body(
         self, name: str, data: bytes, settings: dict[str, Any], *, exclusive: bool = False
     ) -> None:
-        """Send an object; raises _NoConditionsError where the service does not know what one is."""
+        """Upload an object. Raises _NoConditionsError if the service rejects a write condition."""
         crc = encoded_crc32c(data)
         with self.reporting(name, "cannot be written"):
             try:
@@ -326,9 +328,13 @@ class S3Storage(CloudStorage):
                     raise _NoConditionsError from None
                 raise
         if not is_stored(data, crc, answer):
-            # Only a service that checks nothing stores such a thing; better no object than that.
+            # The service stored corrupt data without verifying it. No object is better than that.
             self._delete(name)
-            raise damaged(self.url, name, "was stored damaged (its checksum is wrong) and removed")
+            raise damaged(
+                self.url,
+                name,
+                "was corrupted during upload (checksum mismatch) and has been removed",
+            )
 
     def put_mark(self, name: str) -> None:
         with self.reporting(name, "cannot be written"):
@@ -348,8 +354,8 @@ class S3Storage(CloudStorage):
         key = self._key(name)
         crc = encode(self._file_crc32c(name, file, size))
         with self.reporting(name, "cannot be uploaded"):
-            begun = self._begin_parts(key, crc)
-            return MultipartUpload(self, self._bucket, key, begun["UploadId"], name)
+            response = self._begin_parts(key, crc)
+            return MultipartUpload(self, self._bucket, key, response["UploadId"], name)
 
     def _begin_parts(self, key: str, crc: str) -> Mapping[str, Any]:
         sums: dict[str, Any] = {"ChecksumAlgorithm": "CRC32C"} if self.sums.are_crc32c else {}
@@ -367,7 +373,7 @@ class S3Storage(CloudStorage):
         return self._begin_parts(key, crc)
 
     def head(self, name: str) -> Stored | None:
-        """Look up an object, for its upload."""
+        """Return an object's metadata, or None if it does not exist. Used by MultipartUpload."""
         return self._head(name)
 
     def _delete(self, name: str) -> None:
@@ -400,7 +406,8 @@ class S3Storage(CloudStorage):
                 self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=version)
             except ClientError as e:
                 if is_lacking(e):
-                    # Younger than all other conditions, so some services refuse it.
+                    # Conditional deletion is newer than the other conditions, so some services
+                    # reject it.
                     self._delete(name)
                 elif status_of(e) in (404, 412):
                     raise changed(self.url, name) from None
@@ -408,8 +415,8 @@ class S3Storage(CloudStorage):
                     raise
 
     def discard_staging(self, backup_name: str) -> None:
-        """Aborts the uploads that killed runs left, as their parts are paid for."""
-        if not backup_name:  # nothing is uploaded in parts there
+        """Abort the multipart uploads that killed runs left, because their parts are billed."""
+        if not backup_name:  # the root has no multipart uploads, only claim markers
             for mark, written in self.marks(TEMPORARY_PREFIX):
                 if time.time() - written > _DAY:
                     self.remove_mark(mark)
@@ -425,8 +432,8 @@ class S3Storage(CloudStorage):
                         Bucket=self._bucket, Key=upload["Key"], UploadId=upload["UploadId"]
                     )
             except ClientError as e:
-                # A right that few grant and a call that some services lack: a lifecycle rule of
-                # the bucket has to do it there.
+                # This permission is rarely granted, and some services do not support the call. A
+                # lifecycle rule on the bucket must then remove the uploads.
                 if status_of(e) not in (403, 404, 405, 501):
                     raise
 
@@ -436,7 +443,7 @@ class S3Storage(CloudStorage):
 
     @contextmanager
     def reporting(self, name: str, what: str) -> Iterator[None]:
-        """Turn the client's exceptions into StorageError; `what` says what cannot be done."""
+        """Convert client exceptions into StorageError; `what` describes the failed operation."""
         client = self.client
         try:
             with reporting(self.url, client.meta.endpoint_url, name, what):
@@ -447,12 +454,12 @@ class S3Storage(CloudStorage):
             raise TransientError(str(e), is_answer=True) from e
 
     def _has_renewed(self, expired: S3Client) -> bool:
-        """Whether there is another client than this one, whose token has expired."""
+        """Replace the client whose token expired if possible; return whether a newer one exists."""
         with self._renewing:
             now = time.monotonic()
             if self._client is expired:
                 if self._spec.option("session-token") or now - self._renewed_at < _RENEWED_SECONDS:
                     return False
-                # Whoever keeps a profile or a file up to date has put a new one there.
+                # An external tool may have written a new token to the profile or credentials file.
                 self._renewed_at, self._client = now, self._connected()
         return True

@@ -1,8 +1,10 @@
-"""Checksums of S3: a CRC-32C in answers, else the MD5 that an ETag is where nothing is encrypted.
+"""Verify S3 checksums: the CRC-32C if available, otherwise the MD5 in the ETag.
 
-    x-amz-checksum-crc32c   base64 of 4 bytes, big-endian; of parts and of objects made in one step
-    x-amz-meta-bkctl-crc32c the same of the whole object, written by bkctl
-    ETag                    hex MD5 in quotes; "<hex MD5 of the parts' MD5s>-<parts>" of many parts
+    x-amz-checksum-crc32c   base64 of 4 bytes, big-endian; for parts and single-request objects
+    x-amz-meta-bkctl-crc32c the same encoding, for the entire object; written by bkctl
+    ETag                    hex MD5 in quotes; "<hex MD5 of the parts' MD5s>-<parts>" if multipart
+
+With KMS or customer-key encryption, the ETag is not an MD5.
 
 Source: Amazon S3 user guide, "Checking object integrity".
 """
@@ -22,22 +24,22 @@ CRC32C_METADATA = "bkctl-crc32c"
 
 
 def encoded_crc32c(data: bytes) -> str:
-    """Compute the CRC-32C of bytes as S3 writes it."""
+    """Return the CRC-32C of `data` in S3's base64 encoding."""
     return encode(crc32c(data))
 
 
 def encoded_md5(data: bytes) -> str:
-    """Compute the MD5 of bytes as the header Content-MD5 has it."""
+    """Return the MD5 of `data`, encoded for the Content-MD5 header."""
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
 
 def encode(crc: int) -> str:
-    """Write a CRC-32C as S3 does: base64 of 4 bytes, big-endian."""
+    """Encode a CRC-32C as S3 does: base64 of 4 bytes, big-endian."""
     return base64.b64encode(crc.to_bytes(4, "big")).decode()
 
 
 def is_stored(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
-    """Whether the answer to a body that was sent fits it, as far as the service tells."""
+    """Return whether an upload response's checksum matches `data`; true if it has none."""
     echoed = answer.get("ChecksumCRC32C")
     if echoed is not None:
         return bool(echoed == crc)
@@ -45,7 +47,7 @@ def is_stored(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
 
 
 def is_content(data: bytes, stored: Stored, answer: Mapping[str, Any]) -> bool:
-    """Whether a body that came is the whole object's content, as far as the service tells."""
+    """Return whether downloaded `data` matches the object's checksum; true if it has none."""
     if stored.crc32c is not None:
         return stored.crc32c == crc32c(data)
     return _fits_md5(data, answer)
@@ -58,7 +60,7 @@ def _fits_md5(data: bytes, answer: Mapping[str, Any]) -> bool:
 
 
 def has_md5(answer: Mapping[str, Any]) -> bool:
-    """Whether the ETag is the MD5 of the content."""
+    """Return whether a response's ETag is the MD5 of the object's content."""
     etag = str(answer.get("ETag", "")).strip('"')
     encryption = answer.get("ServerSideEncryption", "AES256")
     if encryption != "AES256" or "SSECustomerAlgorithm" in answer:
@@ -67,9 +69,9 @@ def has_md5(answer: Mapping[str, Any]) -> bool:
 
 
 def part_of(found: Mapping[str, Any]) -> Stored | None:
-    """The object of which a part was read, or all; None where the answer does not tell its size."""
-    whole = f"bytes -/{found.get('ContentLength', '')}"
-    size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", str(found.get("ContentRange", whole)))
+    """Return an object's metadata from a GetObject response, or None if the size is missing."""
+    default_range = f"bytes -/{found.get('ContentLength', '')}"
+    size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", str(found.get("ContentRange", default_range)))
     if size is None:
         return None
     modified = found["LastModified"].timestamp()
@@ -77,9 +79,9 @@ def part_of(found: Mapping[str, Any]) -> Stored | None:
 
 
 def whole_crc32c(found: Mapping[str, Any]) -> int | None:
-    """Read the checksum of a whole object, ours or the service's.
+    """Return the CRC-32C of an entire object from bkctl's metadata or the service, or None.
 
-    The service's is of no use where it is made of the checksums of parts.
+    The service's checksum is ignored if it is a composite of the parts' checksums.
     """
     ours = str(found.get("Metadata", {}).get(CRC32C_METADATA, ""))
     if re.fullmatch(r"[A-Za-z0-9+/]{6}==", ours):

@@ -1,7 +1,7 @@
-"""The checksums that bodies are sent with, as far as a service takes them.
+"""Choose the checksum headers for uploads according to what the service accepts.
 
-x-amz-checksum-crc32c   with all, until one is refused
-Content-MD5             then, and where a bucket that locks its objects wants it
+x-amz-checksum-crc32c   sent with every request until the service rejects it
+Content-MD5             sent after that, and when a bucket with Object Lock requires it
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bkctl.storage.s3.failures import status_of
 
 
 class SentChecksums:
-    """Learns from refusals what a service takes."""
+    """The checksum headers to send, adjusted whenever the service rejects a request."""
 
     def __init__(self) -> None:
         self.are_crc32c, self._are_md5 = True, False
@@ -26,7 +26,11 @@ class SentChecksums:
         return self.are_crc32c, self._are_md5
 
     def send(self, data: bytes, send: Callable[..., Any], **arguments: Any) -> Mapping[str, Any]:
-        """Send a body by a call of the client, and give the answer; raises what the client does."""
+        """Call the client method `send` with `data` and its checksums, and return the response.
+
+        Retries with other checksum headers if the service asks for them. Other client exceptions
+        propagate.
+        """
         sums: dict[str, Any] = {}
         sent_as = self._state
         if self.are_crc32c:
@@ -37,18 +41,24 @@ class SentChecksums:
             answer: Mapping[str, Any] = send(Body=data, **arguments, **sums)
             return answer
         except ClientError as e:
-            # Another thread may have learnt the same meanwhile.
+            # Another thread may already have made the same adjustment.
             if not self.learns_from(e) and self._state == sent_as:
                 raise
         return self.send(data, send, **arguments)
 
     def learns_from(self, error: ClientError) -> bool:
-        """Whether a refusal tells of other checksums that are to be sent from now on."""
-        said = " ".join(map(str, error.response.get("Error", {}).values())).lower()
-        if "content-md5" in said and not self._are_md5 and self.are_crc32c:
+        """Adjust the checksum headers if `error` asks for others, and return
+        whether they changed.
+        """
+        error_text = " ".join(map(str, error.response.get("Error", {}).values())).lower()
+        if "content-md5" in error_text and not self._are_md5 and self.are_crc32c:
             self._are_md5 = True
             return True
-        if "checksum" in said and "mismatch" not in said and status_of(error) in (400, 501):
+        if (
+            "checksum" in error_text
+            and "mismatch" not in error_text
+            and status_of(error) in (400, 501)
+        ):
             was_sent, self.are_crc32c = self.are_crc32c, False
             return was_sent
         return False

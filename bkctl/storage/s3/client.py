@@ -1,8 +1,8 @@
-"""The client of S3: where it is, who we are, how requests are sent.
+"""Create the S3 client with its endpoint, credentials and request settings.
 
-With `role-arn`, the credentials found serve only to ask for those of that role, at the endpoint of
-a service that is not Amazon's, else at Amazon's security token service. They are valid for an hour,
-and got anew before they end.
+With `role-arn`, the base credentials are used only to assume that role: at AWS STS for Amazon, and
+at the configured endpoint for other services. The role's credentials are valid for an hour and are
+refreshed before they expire.
 
 Source: AWS Security Token Service API reference, "AssumeRole".
 """
@@ -43,23 +43,25 @@ _CONNECTIONS = 16
 _DEFAULT_REGION = "us-east-1"
 _SESSION_NAME = "bkctl"
 _VIRTUAL_PROVIDERS = frozenset({"alibaba", "ks3", "netease", "tencent"})
-"""As br names services whose buckets have host names of their own."""
+"""br's names for the providers that require virtual-hosted-style bucket addressing."""
 
 _VIRTUAL_HOSTS = (".aliyuncs.com", ".myqcloud.com", ".ksyuncs.com", ".ksyun.com")
-"""Of Alibaba's OSS, Tencent's COS and Kingsoft's KS3."""
+"""The host name suffixes of Alibaba OSS, Tencent COS and Kingsoft KS3."""
 
 
 def open_client(spec: StorageSpec) -> S3Client:
-    """Make the client, without retries of its own. Sends nothing.
+    """Create an S3 client with its own retries disabled, without sending a request.
 
-    Raises UsageError for a bad option, StorageError for a profile that is not there, and
-    TransientError for credentials that do not come.
+    Raises UsageError for an invalid option, StorageError if the profile does not exist, and
+    TransientError if credentials cannot be obtained.
     """
     endpoint = endpoint_option(spec)
     connect, read = timeouts_option(spec)
     check_options(spec)
     if (spec.option("access-key") is None) != (spec.option("secret-access-key") is None):
-        raise UsageError(f"{spec.display}: access-key and secret-access-key belong together")
+        raise UsageError(
+            f"{spec.display}: access-key and secret-access-key must be specified together"
+        )
     config = Config(
         connect_timeout=connect,
         read_timeout=read,
@@ -78,13 +80,13 @@ def open_client(spec: StorageSpec) -> S3Client:
         if key and secret:
             session.set_credentials(key, secret, spec.option("session-token"))
         region = spec.option("region") or session.get_config_variable("region") or _DEFAULT_REGION
-        session = _of_role(spec, session, region, endpoint, config)
+        session = _assume_role_session(spec, session, region, endpoint, config)
         client: Any = session.create_client(
             "s3", region_name=region, endpoint_url=endpoint, config=config, verify=ca_option(spec)
         )
     except ProfileNotFound as e:
         check = "check the option profile and ~/.aws/config"
-        raise failure(spec.display, "", "there is no such profile", check) from e
+        raise failure(spec.display, "", "the AWS profile does not exist", check) from e
     except CredentialRetrievalError as e:
         raise late_credentials(spec.display, "", "the storage cannot be opened") from e
     except (BotoCoreError, ValueError) as e:
@@ -99,15 +101,15 @@ def open_client(spec: StorageSpec) -> S3Client:
 
 
 def _add_md5(params: dict[str, Any], **_: object) -> None:
-    """Send the MD5 of a body, too: some services insist on that, and on no younger checksum."""
+    """Add a Content-MD5 header, because some services require it and accept no newer checksum."""
     params["headers"]["Content-MD5"] = encoded_md5(params["body"])
 
 
 def _take_redirects_as_answers(params: dict[str, Any], **_: object) -> None:
-    """Let a redirect of the library's own HEAD of a bucket be its answer.
+    """Stop botocore from following redirects of its own HeadBucket request.
 
-    It asks so where a bucket is once it is redirected, of this request as of others: for ever, if
-    an endpoint does nothing but redirect.
+    After any redirect, botocore sends HeadBucket to find the bucket's region. If the endpoint
+    redirects every request, that would loop forever.
     """
     params["context"].setdefault("s3_redirect", {})["redirected"] = True
 
@@ -124,7 +126,7 @@ def _addressing_style(
         if endpoint is None or is_amazon(endpoint):
             return "auto"
         host = urlsplit(endpoint).hostname or ""
-        # Few other services have a host name for each bucket; these take nothing else.
+        # Most other services use path-style addressing, but these accept only virtual hosts.
         return "virtual" if host.endswith(_VIRTUAL_HOSTS) else "path"
     return "path" if _is_true(spec, "force-path-style") else "virtual"
 
@@ -137,7 +139,7 @@ def _is_true(spec: StorageSpec, option: str) -> bool:
 
 
 def is_amazon(endpoint: str) -> bool:
-    """Whether an endpoint is one of Amazon's own."""
+    """Return whether an endpoint belongs to Amazon Web Services."""
     return ".amazonaws." in endpoint
 
 
@@ -149,21 +151,21 @@ def _new_session(spec: StorageSpec) -> Session:
 
 @cache
 def _loader(data_path: str | None) -> Loader:
-    """What the library knows of services. To read it again takes each client a fifth of a second.
+    """Return a cached loader of botocore's service models, which take 0.2 s per client to read.
 
-    Workers have it from the process that forked them.
+    Forked workers inherit the cache.
     """
     return create_loader(data_path)
 
 
-def _of_role(
+def _assume_role_session(
     spec: StorageSpec, session: Session, region: str, endpoint: str | None, config: Config
 ) -> Session:
-    """A session under the role that the options name, or the same session if they name none."""
+    """Return a session that assumes the role in `role-arn`, or `session` if that is not set."""
     role, external_id = spec.option("role-arn"), spec.option("external-id")
     if not role:
         if external_id:
-            raise UsageError(f"{spec.display}: external-id belongs to a role-arn")
+            raise UsageError(f"{spec.display}: external-id requires the option role-arn")
         return session
     place = None if endpoint is None or is_amazon(endpoint) else endpoint
     tokens: Any = session.create_client(
@@ -175,11 +177,11 @@ def _of_role(
 
     def fetch() -> dict[str, str]:
         what = "the role cannot be assumed"
-        check = "check role-arn and external-id, and who may take the role on"
+        check = "check role-arn, external-id and the role's trust policy"
         with reporting(spec.display, tokens.meta.endpoint_url, "", what, check):
             found = tokens.assume_role(**request)["Credentials"]
             if found["Expiration"] <= datetime.now(timezone.utc):
-                what = f"{what} (what came is no longer valid)"
+                what = f"{what} (the returned credentials have already expired)"
                 raise failure(spec.display, "", what, "set this machine's clock")
             return {
                 "access_key": found["AccessKeyId"],
@@ -194,7 +196,7 @@ def _of_role(
 
 
 class _Role(CredentialProvider):
-    """Gives credentials that `fetch` gets when they are first needed, and before they end."""
+    """A credential provider that calls `fetch` on first use and before the credentials expire."""
 
     METHOD = "assume-role"
 

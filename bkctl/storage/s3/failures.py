@@ -1,4 +1,4 @@
-"""What the exceptions of Amazon's client mean, as errors of ours."""
+"""Convert botocore exceptions into StorageErrors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _TRANSIENT_CODES = frozenset(
     }
 )
 LACKING = frozenset({400, 405, 501})
-"""What services answer to a request that they do not know."""
+"""The HTTP statuses with which services reject a request that they do not support."""
 
 _EXPIRED = ("ExpiredToken", "ExpiredTokenException", "TokenRefreshRequired")
 _DAMAGES = (IncompleteReadError, ResponseParserError, ValueError, KeyError, RecursionError)
@@ -53,7 +53,7 @@ _CODE_CHECKS = {
     "IllegalLocationConstraintException": "check the region option",
     "InvalidAccessKeyId": _CREDENTIALS,
     "InvalidObjectState": (
-        "bring the backup's files back from the archive first (aws s3api restore-object)"
+        "restore the backup's files from the archive storage class first (aws s3api restore-object)"
     ),
     "InvalidToken": _CREDENTIALS,
     "PathStyleDomainForbidden": "add the option force-path-style=false",
@@ -70,10 +70,10 @@ class ExpiredTokenError(StorageError):
 
 @contextmanager
 def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") -> Iterator[None]:
-    """Turn the client's exceptions into StorageError; `what` says what cannot be done.
+    """Convert client exceptions into StorageError; `what` describes the failed operation.
 
-    `url` and `name` tell of which object, `endpoint` who was asked. `check` is what to check where
-    a request is refused, if more is known than the answer tells.
+    `url` and `name` identify the object, and `endpoint` the service. `check` overrides the default
+    remedy for a refused request.
     """
     try:
         yield
@@ -82,15 +82,18 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
     except ClientError as e:
         raise _answer_failure(url, name, what, e, check) from e
     except (NoCredentialsError, PartialCredentialsError) as e:
-        check = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, a profile, or the options"
+        check = (
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the URL option profile, or "
+            "the URL options access-key and secret-access-key"
+        )
         raise failure(url, name, f"{what} (there are no credentials)", check) from e
     except CredentialRetrievalError as e:
         raise late_credentials(url, name, what) from e
     except (TokenRetrievalError, SSOError) as e:
         check = "log in again, or check the profile"
-        raise failure(url, name, f"{what} (credentials cannot be got)", check) from e
+        raise failure(url, name, f"{what} (credentials cannot be obtained)", check) from e
     except _DAMAGES as e:
-        raise damaged(url, name, f"{what} (the answer came damaged)") from e
+        raise damaged(url, name, f"{what} (the response is malformed)") from e
     except (
         ConnectionError,
         HTTPClientError,
@@ -105,10 +108,10 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
 
 
 def _answer_failure(url: str, name: str, what: str, error: ClientError, check: str) -> StorageError:
-    said = error.response.get("Error", {})
-    code = str(said.get("Code", ""))
-    message = str(said.get("Message", ""))
-    told = status_failure(
+    details = error.response.get("Error", {})
+    code = str(details.get("Code", ""))
+    message = str(details.get("Message", ""))
+    storage_error = status_failure(
         url,
         name,
         what,
@@ -120,22 +123,24 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
         .get("HTTPHeaders", {})
         .get("retry-after"),
     )
-    return ExpiredTokenError(str(told)) if code in _EXPIRED else told
+    return ExpiredTokenError(str(storage_error)) if code in _EXPIRED else storage_error
 
 
 def late_credentials(url: str, name: str, what: str) -> TransientError:
-    """Those of a machine or container may come a little later than it does."""
+    """Build a retryable error, as a machine's or container's credentials may arrive late."""
     check = "check the profile, and the role of this machine or container"
-    return TransientError(str(failure(url, name, f"{what} (credentials cannot be got)", check)))
+    return TransientError(
+        str(failure(url, name, f"{what} (credentials cannot be obtained)", check))
+    )
 
 
 def is_lacking(error: ClientError) -> bool:
-    """Whether a service knows nothing of what a request asked for."""
+    """Return whether the service rejected a request as not implemented."""
     return (
         status_of(error) == 501 or error.response.get("Error", {}).get("Code") == "NotImplemented"
     )
 
 
 def status_of(error: ClientError) -> int:
-    """The HTTP status of an answer; 0 if it had none."""
+    """Return the HTTP status of an error response, or 0 if it has none."""
     return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))

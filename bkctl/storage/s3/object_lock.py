@@ -1,7 +1,7 @@
-"""Object lock of S3: whether a bucket has it, and until when it keeps an object.
+"""Check a bucket's S3 Object Lock configuration and an object's retention.
 
-It goes with versions. What is deleted or replaced is a version that nobody sees, and only that is
-kept: to delete it, its version must be named.
+Object Lock requires versioning. Deleting or replacing an object only hides its version, and that
+version is what is retained. Deleting it permanently requires its version ID.
 
 Source: Amazon S3 user guide, "Locking objects with Object Lock".
 """
@@ -24,31 +24,38 @@ if TYPE_CHECKING:
 
 def check_bucket(url: str, client: S3Client, bucket: str, mode: str) -> None:
     """Raise StorageError unless files in the bucket can be locked in this mode."""
-    with reporting(url, client.meta.endpoint_url, "", "cannot be asked for its object lock"):
+    with reporting(
+        url, client.meta.endpoint_url, "", "cannot read the bucket's Object Lock configuration"
+    ):
         try:
             answer = client.get_object_lock_configuration(Bucket=bucket)
             found: Mapping[str, Any] = answer.get("ObjectLockConfiguration", {})
         except ClientError as e:
             code = e.response.get("Error", {}).get("Code")
             if code == "AccessDenied":
-                what = "may not be asked for its object lock, which the option retain needs"
-                check = "allow s3:GetBucketObjectLockConfiguration, or leave it out"
+                what = (
+                    "permission denied to read the Object Lock configuration, which the "
+                    "option retain needs"
+                )
+                check = "allow s3:GetBucketObjectLockConfiguration, or remove the option retain"
                 raise failure(url, "", what, check) from e
             if code != "ObjectLockConfigurationNotFoundError" and status_of(e) not in LACKING:
                 raise
             found = {}
     if found.get("ObjectLockEnabled") != "Enabled":
-        what = "the bucket has no object lock, so the option retain cannot be met"
-        raise failure(url, "", what, "turn it on, or leave the option out")
+        what = "the bucket does not have Object Lock enabled, which the option retain needs"
+        raise failure(url, "", what, "enable Object Lock, or remove the option retain")
     default = found.get("Rule", {}).get("DefaultRetention", {}).get("Mode")
     if default == COMPLIANCE.upper() and mode != COMPLIANCE:
-        # What is locked so already cannot be locked in any other way.
+        # An object that is locked in compliance mode cannot be changed to another mode.
         what = "the bucket locks all files in compliance mode"
         raise failure(url, "", what, "add the option retain-mode=compliance")
 
 
 def kept_until(found: Mapping[str, Any]) -> float:
-    """Until when an object is locked, as ObjectInfo has it, by an answer that describes it."""
+    """Return the Unix time until which an object is locked: infinity for a
+    legal hold, 0 if none.
+    """
     if found.get("ObjectLockLegalHoldStatus") == "ON":
         return math.inf
     until = found.get("ObjectLockRetainUntilDate")

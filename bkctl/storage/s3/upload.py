@@ -1,11 +1,11 @@
-"""The upload of a file to S3 in parts.
+"""Upload a file to S3 as a multipart upload.
 
-    create_multipart_upload             an upload id
-    upload_part 1, 2, …                 an ETag and a checksum each; a part may be sent again
-    complete_multipart_upload           the object, in one step, of all parts by ETag and checksum
+    create_multipart_upload     returns an upload ID
+    upload_part 1, 2, …         returns an ETag and a checksum; a part may be sent again
+    complete_multipart_upload   creates the object atomically from the parts' ETags and checksums
 
-Parts but the last have at least 5 MiB, and there are at most 10,000. Source: Amazon S3 user guide,
-"Uploading and copying objects using multipart upload".
+Every part except the last has at least 5 MiB, and there are at most 10,000 parts. Source: Amazon S3
+user guide, "Uploading and copying objects using multipart upload".
 """
 
 from __future__ import annotations
@@ -34,35 +34,35 @@ _WHAT = "cannot be uploaded"
 
 
 class S3UploadTarget(Protocol):
-    """What an upload needs of the storage it belongs to."""
+    """The storage interface that a MultipartUpload uses."""
 
     @property
     def url(self) -> str:
-        """For errors."""
+        """The storage URL, for error messages."""
 
     @property
     def client(self) -> S3Client:
-        """How the service is reached now."""
+        """The current S3 client."""
 
     sums: SentChecksums
-    """What bodies are sent with."""
+    """The checksum headers to send with request bodies."""
 
     def head(self, name: str) -> Stored | None:
-        """Look up an object."""
+        """Return an object's metadata, or None if it does not exist."""
 
     def reporting(self, name: str, what: str) -> AbstractContextManager[None]:
         """Turn the client's exceptions into StorageError."""
 
 
 class Part(Struct, frozen=True):
-    """A part that is stored, as completing names it."""
+    """An uploaded part, with the ETag and checksum needed to complete the upload."""
 
     etag: str
     crc32c: str
 
 
 class MultipartUpload:
-    """One object on its way to S3, part by part."""
+    """An S3 multipart upload in progress."""
 
     def __init__(
         self, owner: S3UploadTarget, bucket: str, key: str, upload_id: str, name: str
@@ -74,11 +74,11 @@ class MultipartUpload:
 
     @property
     def offset(self) -> int:
-        """Bytes in the parts that are stored."""
+        """The total size in bytes of the parts uploaded so far."""
         return self._offset
 
     def resume(self, file: BinaryIO) -> None:
-        """Nothing to ask: a part whose answer was lost is sent again."""
+        """Do nothing: a part whose response was lost is simply sent again."""
 
     def send(self, part: FilePart) -> None:
         """Send one part."""
@@ -92,15 +92,15 @@ class MultipartUpload:
                 )
             except ClientError as e:
                 if _is_unknown(e):
-                    raise self._lost("the service has forgotten it") from e
+                    raise self._lost("the service no longer knows the upload ID") from e
                 raise
         if not is_stored(data, crc, answer):
-            raise damaged(self._owner.url, self._name, "a part was stored damaged")
+            raise damaged(self._owner.url, self._name, "a part was corrupted during upload")
         self._parts.append(Part(answer["ETag"], crc))
         self._offset += len(data)
 
     def complete(self) -> None:
-        """Make the object; after a lost answer, find out whether it was made."""
+        """Complete the upload, or check whether an earlier attempt already completed it."""
         parts: list[Any] = [
             {"PartNumber": number, "ETag": part.etag}
             | ({"ChecksumCRC32C": part.crc32c} if self._owner.sums.are_crc32c else {})
@@ -114,14 +114,14 @@ class MultipartUpload:
             except ClientError as e:
                 if not _is_unknown(e):
                     raise
-                if not self._is_made():
-                    raise self._lost("the service has forgotten it") from e
+                if not self._is_completed():
+                    raise self._lost("the service no longer knows the upload ID") from e
                 return
         stored = self._owner.head(self._name)
         if stored is None or stored.size != self._offset:
-            raise self._lost("the object has not the size of its file")
+            raise self._lost("the stored object's size differs from the local file's")
 
-    def _is_made(self) -> bool:
+    def _is_completed(self) -> bool:
         stored = self._owner.head(self._name)
         if stored is None or stored.size != self._offset:
             return False
@@ -132,12 +132,12 @@ class MultipartUpload:
         return stored.version.strip('"') == f"{digest}-{len(etags)}"
 
     def abort(self) -> None:
-        """Let the service throw the parts away."""
+        """Abort the upload, so that the service discards its parts."""
         with self._owner.reporting(self._name, "its unfinished upload cannot be removed"):
             self._owner.client.abort_multipart_upload(**self._place)
 
     def _lost(self, why: str) -> UploadLostError:
-        check = "check the network and the service if this comes again"
+        check = "if this happens again, check the network and the service"
         return UploadLostError(str(failure(self._owner.url, self._name, f"{_WHAT} ({why})", check)))
 
 

@@ -1,6 +1,6 @@
-"""A run as Prometheus metrics: TiKV's own backup metrics with our prefix, and how the run ended.
+"""Export a backup run as Prometheus metrics: TiKV's backup metrics, and the run's outcome.
 
-docs/operations.md says what each means.
+TiKV's metric names are reused with bkctl's prefix. The manual describes each metric.
 """
 
 from __future__ import annotations
@@ -17,72 +17,93 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
 from bkctl.ui.metrics.outcome import CommandOutcome
 
-# As TiKV's: from 10 ms and from 4 KiB, doubling.
+# The same buckets as in TiKV: doubling from 10 ms and from 4 KiB.
 SECONDS_BUCKETS = tuple(0.01 * 2**power for power in range(16))
 SIZE_BUCKETS = tuple(float(4096 << power) for power in range(20))
 
 
 def _last_success(what: str) -> str:
-    return f"{what} of the last run that published; 0 while there was none."
+    return f"{what} of the last successful backup; 0 if there has been none."
 
 
 FAMILIES = (
     MetricFamily(
         "range_duration_seconds",
         Histogram,
-        "Seconds a range took, by phase: snapshot, scan (raw_scan) or save.",
+        "Time spent per key range in seconds, by phase: snapshot, scan (raw_scan) or save.",
         ("type",),
         SECONDS_BUCKETS,
     ),
     MetricFamily(
         "range_size_bytes",
         Histogram,
-        "Bytes of each file of a range as stored, by column family.",
+        "Stored size of each SST file in bytes, by column family.",
         ("cf",),
         SIZE_BUCKETS,
     ),
-    MetricFamily("thread_pool_size", Gauge, "Worker processes of the last run."),
-    MetricFamily("error_counter", Counter, "Errors that runs ended with, by kind.", ("error",)),
-    MetricFamily("scan_kv_count", Counter, "Records of ranges that were saved.", ("cf",)),
-    MetricFamily("scan_kv_size_bytes", Counter, "Plain bytes of ranges that were saved.", ("cf",)),
-    MetricFamily("runs_total", Counter, "Runs, by how they ended.", ("status",)),
-    MetricFamily("storage_requests_total", Counter, "Calls of the storage.", ("operation",)),
+    MetricFamily("thread_pool_size", Gauge, "Number of worker processes in the last run."),
     MetricFamily(
-        "storage_failures_total", Counter, "Calls that failed in the end.", ("operation",)
+        "error_counter", Counter, "Number of errors that runs ended with, by kind.", ("error",)
     ),
     MetricFamily(
-        "storage_retries_total", Counter, "Times that a call was tried again.", ("operation",)
+        "scan_kv_count", Counter, "Number of key-value pairs backed up, by column family.", ("cf",)
     ),
-    MetricFamily("storage_sent_bytes_total", Counter, "Bytes of objects that were sent."),
-    MetricFamily("storage_received_bytes_total", Counter, "Bytes of objects that were read."),
-    MetricFamily("last_run_status", Gauge, "1 if the last run published, otherwise 0."),
+    MetricFamily(
+        "scan_kv_size_bytes",
+        Counter,
+        "Uncompressed bytes of keys and values backed up, by column family.",
+        ("cf",),
+    ),
+    MetricFamily("runs_total", Counter, "Number of runs, by final status.", ("status",)),
+    MetricFamily(
+        "storage_requests_total", Counter, "Number of storage calls, by operation.", ("operation",)
+    ),
+    MetricFamily(
+        "storage_failures_total",
+        Counter,
+        "Number of storage calls that failed after all retries.",
+        ("operation",),
+    ),
+    MetricFamily(
+        "storage_retries_total", Counter, "Number of retries of storage calls.", ("operation",)
+    ),
+    MetricFamily("storage_sent_bytes_total", Counter, "Bytes written to the backup storage."),
+    MetricFamily("storage_received_bytes_total", Counter, "Bytes read from the backup storage."),
+    MetricFamily(
+        "last_run_status", Gauge, "1 if the last run created a complete backup, otherwise 0."
+    ),
     MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
     MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
-    MetricFamily("last_run_duration_seconds", Gauge, "How long the last run took."),
+    MetricFamily("last_run_duration_seconds", Gauge, "Duration of the last run in seconds."),
     MetricFamily("last_run_start_ts", Gauge, "The last run's start timestamp, a TSO."),
     MetricFamily("last_run_end_ts", Gauge, "The last run's end timestamp, a TSO."),
-    MetricFamily("last_run_ranges", Gauge, "The last run's ranges.", ("state",)),
-    MetricFamily("last_run_kvs", Gauge, "Records of the last run."),
-    MetricFamily("last_run_bytes", Gauge, "Plain bytes of the last run's keys and values."),
-    MetricFamily("last_run_files", Gauge, "SST files of the last run."),
-    MetricFamily("last_run_size_bytes", Gauge, "Bytes of the last run's SST files as stored."),
-    MetricFamily("last_success_timestamp_seconds", Gauge, _last_success("End, in unix time,")),
-    MetricFamily("last_success_end_ts", Gauge, _last_success("End timestamp, a TSO,")),
+    MetricFamily(
+        "last_run_ranges", Gauge, "Number of key ranges in the last run, by state.", ("state",)
+    ),
+    MetricFamily("last_run_kvs", Gauge, "Number of key-value pairs that the last run backed up."),
+    MetricFamily("last_run_bytes", Gauge, "Uncompressed bytes of the last run's keys and values."),
+    MetricFamily("last_run_files", Gauge, "Number of SST files that the last run wrote."),
+    MetricFamily("last_run_size_bytes", Gauge, "Stored size of the last run's SST files in bytes."),
+    MetricFamily(
+        "last_success_timestamp_seconds", Gauge, _last_success("Completion time (Unix time)")
+    ),
+    MetricFamily("last_success_end_ts", Gauge, _last_success("End timestamp (TSO)")),
     MetricFamily(
         "last_success_data_timestamp_seconds",
         Gauge,
-        _last_success("Up to when it is complete, as unix time"),
+        _last_success("Recovery point (Unix time)"),
     ),
 )
 
 
 class RunMetrics(CommandMetrics):
-    """Measures one run that makes a backup."""
+    """The Prometheus metrics of one run that creates a backup."""
 
     def __init__(self, command: str = "backup", *, is_raw: bool = False) -> None:
         super().__init__(command, FAMILIES)
         self._scan = "raw_scan" if is_raw else "scan"
-        # Series that are there from the first run on: an increase from nothing is not seen.
+        # Create these series on the first run, because Prometheus cannot see an increase from an
+        # absent series.
         for kind in sorted(KINDS):
             self._metrics["error_counter"].labels(kind)
         for status in ("ok", "partial", "failed", "cancelled"):
@@ -110,7 +131,7 @@ class RunMetrics(CommandMetrics):
             self._metrics["storage_received_bytes_total"].inc(count.bytes_received)
 
     def finish(self, report: Report | CommandOutcome, exit_code: int, now: float) -> None:
-        """Take the run's outcome; `now` is in unix seconds."""
+        """Record the run's outcome; `now` is in Unix seconds."""
         assert isinstance(report, Report)
         for error in report.errors:
             self._metrics["error_counter"].labels(error.kind).inc()
@@ -132,6 +153,6 @@ class RunMetrics(CommandMetrics):
             self._set("last_success_timestamp_seconds", now)
             self._set("last_success_end_ts", report.end_ts)
             through = report.end_ts if report.complete_through is None else report.complete_through
-            if through:  # else latest stays what it was
+            if through:  # otherwise the previous recovery point still applies
                 data = physical_ms(through) / 1000
                 self._set("last_success_data_timestamp_seconds", data)

@@ -1,8 +1,8 @@
-"""A command's metrics in Prometheus' text format, which go on from run to run.
+"""Render a command's metrics in Prometheus text format, accumulating across runs.
 
-Counters and histograms go on as they would in a process that never ends: what the file of the run
-before says is added, so that `increase()` and `rate()` hold. Gauges tell of the last run; those of
-the last success stay until the next one.
+Counters and histograms are added to the values in the previous run's file, as if one process ran
+forever, so that `increase()` and `rate()` work. Gauges describe the last run, except that the
+`last_success_` gauges keep their values until the next successful run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LAST_SUCCESS = "last_success_"
 
 
 class MetricFamily(Struct, frozen=True):
-    """One metric; a counter's name that does not end in `_total` is TiKV's, and stays as it is."""
+    """The definition of one metric. Counter names without `_total` come from TiKV and are kept."""
 
     name: str
     kind: type[Gauge] | type[Counter] | type[Histogram]
@@ -32,19 +32,19 @@ class MetricFamily(Struct, frozen=True):
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What its kind is made with, besides name and help."""
+        """The constructor arguments for the metric, other than its name and help text."""
         return {"labelnames": self.labels} | ({"buckets": self.buckets} if self.buckets else {})
 
 
 class CommandMetrics(Listener):
-    """Metrics of one run of a command; `render` gives them once the run has ended."""
+    """The metrics of one run of a command. Call `render` after the run has ended."""
 
     def __init__(self, command: str, families: Sequence[MetricFamily]) -> None:
         self.prefix = f"{PREFIX}{command}_"
         self._families = families
         self._names = frozenset(family.name for family in families)
         self._registry = CollectorRegistry()
-        self._told: set[str] = set()
+        self._set_names: set[str] = set()
         self._metrics: dict[str, Any] = {
             family.name: family.kind(
                 self.prefix + family.name, family.help, registry=self._registry, **family.settings
@@ -54,20 +54,20 @@ class CommandMetrics(Listener):
 
     def _set(self, name: str, value: float) -> None:
         self._metrics[name].set(value)
-        self._told.add(self.prefix + name)
+        self._set_names.add(self.prefix + name)
 
     def render(self, before: Samples) -> bytes:
-        """The metrics in Prometheus' text format, going on from the samples of the run before."""
+        """Return the metrics in Prometheus text format, added to the previous run's samples."""
         before = self._usable(before)
         for family in self._families:
             if family.labels and family.kind is not Gauge:
                 for labels in self._labels(family, before):
-                    # Other runs' series stay, even if this one had nothing for them.
+                    # Keep the series of earlier runs, even if this run did not update them.
                     self._metrics[family.name].labels(**labels)
         return continued(self._registry, before, self._exposed_name, self._is_kept)
 
     def _usable(self, before: Samples) -> Samples:
-        """Without histograms of other buckets, which cannot be added to."""
+        """Return the previous samples without histograms whose buckets differ from today's."""
         usable = dict(before)
         for family in self._families:
             buckets = {float(bound) for bound in (*family.buckets, math.inf)}
@@ -85,8 +85,8 @@ class CommandMetrics(Listener):
                 yield dict(labels)
 
     def _exposed_name(self, family: str) -> str:
-        """What prometheus_client calls `x_total` is `x` where TiKV's name is that."""
+        """Return a counter's exported name, which ends in `_total` unless TiKV's name does not."""
         return family if family.removeprefix(self.prefix) in self._names else f"{family}_total"
 
     def _is_kept(self, name: str) -> bool:
-        return name.startswith(self.prefix + _LAST_SUCCESS) and name not in self._told
+        return name.startswith(self.prefix + _LAST_SUCCESS) and name not in self._set_names

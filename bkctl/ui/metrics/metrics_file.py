@@ -1,8 +1,7 @@
-"""The file that node_exporter's textfile collector reads: written in one step, gone on from by the
-next run.
+"""Read and atomically write the metrics file for node_exporter's textfile collector.
 
-What is in it is a memory between runs and no more: one that is missing, damaged or of other
-contents costs the counters their past, which Prometheus takes for a restart.
+The file also carries counter values from one run to the next. If it is missing, corrupt or has
+other content, the counters restart from zero, which Prometheus treats as a process restart.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.process.files.replacing import check_replaceable, replace_file
 from bkctl.process.shortage import reason_of
 
-# A file of ours has some 20 kB.
+# A metrics file written by bkctl has about 20 kB.
 _MAX_BYTES = 4 << 20
 # node_exporter's own user must be able to read it.
 _MODE = 0o644
 _COMMENT = re.compile(rb"^# (HELP|TYPE) ")
 
 Samples = Mapping[tuple[str, frozenset[tuple[str, str]]], float]
-"""Values by name and labels."""
+"""Sample values by metric name and labels."""
 
 
 def check_metrics_file(path: Path) -> None:
@@ -40,9 +39,10 @@ def check_metrics_file(path: Path) -> None:
 
 
 def read_samples(path: Path) -> Samples:
-    """What the file of the run before says; nothing where there is none.
+    """Return the samples in the previous run's metrics file, or none if it does not exist.
 
-    Raises CorruptionError for one that is damaged; a value that is negative or no number is damage.
+    Raises CorruptionError if the file is unreadable or corrupt, including negative or non-finite
+    values.
     """
     try:
         with open(path, "rb") as file:
@@ -52,25 +52,25 @@ def read_samples(path: Path) -> Samples:
     except OSError as e:
         raise CorruptionError(f"{path}: cannot be read ({e.strerror})") from None
     if len(data) > _MAX_BYTES:
-        raise CorruptionError(f"{path}: larger than any file of metrics")
+        raise CorruptionError(f"{path}: the file is too large to be a bkctl metrics file")
     try:
         samples = {
             (sample.name, frozenset(sample.labels.items())): sample.value
             for family in text_string_to_metric_families(data.decode())
             for sample in family.samples
         }
-    # Which of these its parser meets depends on where a text breaks off.
+    # The parser raises any of these, depending on where the text is truncated.
     except (ValueError, LookupError, TypeError, AttributeError):
-        raise CorruptionError(f"{path}: no metrics in Prometheus' text format") from None
+        raise CorruptionError(f"{path}: the file is not in Prometheus text format") from None
     if not all(math.isfinite(value) and value >= 0 for value in samples.values()):
-        raise CorruptionError(f"{path}: a value is negative or no number")
+        raise CorruptionError(f"{path}: a metric value is negative or not a finite number")
     return samples
 
 
 def series_of_others(path: Path, prefix: str) -> bytes:
-    """What the file says of other commands of ours than the one whose metrics have this prefix.
+    """Return the file's lines for bkctl metrics whose names do not start with `prefix`.
 
-    To be called after `read_samples` has found the file sound.
+    These belong to other commands. Call this only after `read_samples` has validated the file.
     """
     try:
         with open(path, "rb") as file:
@@ -86,7 +86,7 @@ def series_of_others(path: Path, prefix: str) -> bytes:
 
 
 def write_metrics(path: Path, data: bytes) -> None:
-    """Replace the file in one step, durably and readable by all; raises OSError."""
+    """Replace the metrics file atomically and durably, readable by all users. Raises OSError."""
     replace_file(path, data, _MODE)
 
 
@@ -96,10 +96,10 @@ def continued(
     exposed_name: Callable[[str], str],
     is_kept: Callable[[str], bool],
 ) -> bytes:
-    """A run's metrics as text, its counters and histograms added to the samples before.
+    """Render a run's metrics as text, adding the samples in `before` to counters and histograms.
 
-    `exposed_name` gives a counter's name in the text for the one that prometheus_client knows it
-    by; gauges that `is_kept` names have the value from before, if there is one.
+    `exposed_name` maps a counter's prometheus_client name to its exported name. A gauge for which
+    `is_kept` returns true keeps its previous value, if it has one.
     """
     registry = CollectorRegistry()
     registry.register(_Continued(run, before, exposed_name, is_kept))
@@ -124,7 +124,8 @@ class _Continued(Collector):
     def _continued(self, family: Metric) -> Metric:
         kind = family.type
         is_renamed = kind == "counter" and self._exposed_name(family.name) == family.name
-        # The library writes no counter without `_total`; a type of its own is what is left.
+        # The library appends `_total` to every counter, so a counter with TiKV's name must be
+        # untyped.
         shown = Metric(family.name, family.documentation, "unknown" if is_renamed else kind)
         for sample in family.samples:
             if sample.name == f"{family.name}_created":

@@ -1,4 +1,4 @@
-"""How a command ended that takes no backup, for those who watch over it."""
+"""Describe the outcome of a command other than backup, for hooks and metrics."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ FAILURES_TOLD = 100
 
 
 class Failure(Struct, frozen=True):
-    """One thing that went wrong: a kind of `bkctl.errors`, and what to say."""
+    """One error of a command: its kind from `bkctl.errors`, and its message."""
 
     kind: str
     message: str
 
 
 class CommandOutcome(Struct, frozen=True):
-    """What came of a run of `command`; `status` is ok, damaged, failed or cancelled.
+    """The outcome of one run of `command`; `status` is ok, damaged, failed or cancelled.
 
-    `name` is the backup's, if it was about one; `files` and `size` (bytes) are what was dealt with.
-    `result` is what `--json` prints, None where the command did not get that far.
+    `name` is the backup's name, if the command concerned one backup. `files` and `size` (bytes) are
+    the amounts processed. `result` is the document that `--json` prints, or None if the command
+    ended before producing it.
     """
 
     command: str
@@ -31,7 +32,7 @@ class CommandOutcome(Struct, frozen=True):
     result: object = None
 
     def to_json_dict(self) -> dict[str, object]:
-        """The document that a hook gets."""
+        """Return the JSON document that is passed to hooks."""
         return {
             "command": self.command,
             "status": self.status,

@@ -1,4 +1,4 @@
-"""How a command ended that takes no backup, as Prometheus metrics."""
+"""Export the outcome of a command other than backup as Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -10,35 +10,38 @@ from bkctl.ui.metrics.command_metrics import CommandMetrics, MetricFamily
 from bkctl.ui.metrics.outcome import CommandOutcome
 
 TASK_FAMILIES = (
-    MetricFamily("runs_total", Counter, "Runs, by how they ended.", ("status",)),
-    MetricFamily("errors_total", Counter, "Errors that runs ended with, by kind.", ("error",)),
-    MetricFamily("last_run_status", Gauge, "1 if the last run did all it should, otherwise 0."),
+    MetricFamily("runs_total", Counter, "Number of runs, by final status.", ("status",)),
+    MetricFamily(
+        "errors_total", Counter, "Number of errors that runs ended with, by kind.", ("error",)
+    ),
+    MetricFamily("last_run_status", Gauge, "1 if the last run succeeded, otherwise 0."),
     MetricFamily("last_run_exit_code", Gauge, "The last run's exit code."),
     MetricFamily("last_run_timestamp_seconds", Gauge, "When the last run ended, in unix time."),
-    MetricFamily("last_run_duration_seconds", Gauge, "How long the last run took."),
-    MetricFamily("last_run_files", Gauge, "Files that the last run dealt with."),
-    MetricFamily("last_run_size_bytes", Gauge, "Bytes that the last run dealt with."),
+    MetricFamily("last_run_duration_seconds", Gauge, "Duration of the last run in seconds."),
+    MetricFamily("last_run_files", Gauge, "Number of files that the last run processed."),
+    MetricFamily("last_run_size_bytes", Gauge, "Number of bytes that the last run processed."),
     MetricFamily(
         "last_success_timestamp_seconds",
         Gauge,
-        "End, in unix time, of the last run that did all it should; 0 while there was none.",
+        "Completion time (Unix time) of the last successful run; 0 if there has been none.",
     ),
 )
 
 
 class TaskMetrics(CommandMetrics):
-    """Tells of one run of a command."""
+    """The Prometheus metrics of one run of a command other than backup."""
 
     def __init__(self, command: str) -> None:
         super().__init__(command, TASK_FAMILIES)
-        # Series that are there from the first run on: an increase from nothing is not seen.
+        # Create these series on the first run, because Prometheus cannot see an increase from an
+        # absent series.
         for kind in sorted(KINDS):
             self._metrics["errors_total"].labels(kind)
         for status in ("ok", "damaged", "failed", "cancelled"):
             self._metrics["runs_total"].labels(status)
 
     def finish(self, outcome: Report | CommandOutcome, exit_code: int, now: float) -> None:
-        """Take the run's outcome; `now` is in unix seconds."""
+        """Record the run's outcome; `now` is in Unix seconds."""
         assert isinstance(outcome, CommandOutcome)
         for error in outcome.errors:
             self._metrics["errors_total"].labels(error.kind).inc()

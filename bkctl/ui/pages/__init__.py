@@ -1,1 +1,1 @@
-"""Pages for browsers: a repository, or one backup, each in one file that needs nothing else."""
+"""Render a repository or a backup as a self-contained HTML page."""

@@ -1,4 +1,4 @@
-"""One backup as a page: what it builds on, what it holds, and how its run went."""
+"""Render one backup as an HTML page: its backup chain, its contents and its run statistics."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ _MAX_COLUMNS = 120
 _LEAST_COLUMNS = 4
 _MINUTE = 60
 _NO_PACE = (
-    "Nothing tells how fast it went: no run of this version made it, or several machines did."
+    "No throughput data: this backup was created by another version or tool, or by several "
+    "machines."
 )
 
 
 def backup_page(details: BackupDetails, url: str, now: float) -> str:
-    """The page of a backup in the repository at `url`; `now` is in unix seconds."""
+    """Return the HTML page of a backup in the repository at `url`; `now` is in Unix seconds."""
     families = [(each.cf, "", each.totals) for each in details.families]
     return html.page(
         details.summary.name,
         f"in {url}",
         [
             html.figures(_figures(details)),
-            html.section("What went wrong", html.lines(_troubles(details)), look="bad"),
-            html.section("The chain, in the order it is restored", _chain(details)),
-            html.section("How fast it went", *_speed(details)),
+            html.section("Errors", html.lines(_troubles(details)), look="bad"),
+            html.section("Backup chain, in restore order", _chain(details)),
+            html.section("Throughput", *_speed(details)),
             html.section("By column family", html.bars(_shares(families))),
-            html.section("By region, the largest first", *_regions(details)),
-            html.section("About it", html.facts(facts_of(details, now))),
+            html.section("By Region, largest first", *_regions(details)),
+            html.section("Details", html.facts(facts_of(details, now))),
         ],
         now,
         state=details.summary.state.value,
@@ -54,7 +55,7 @@ def _figures(details: BackupDetails) -> Iterator[tuple[str, str]]:
     yield format_count(facts.total_kvs), "records"
     yield format_count(facts.files), "files"
     if report is not None and report.seconds > 0:
-        yield _seconds(report.seconds), "the run took"
+        yield _seconds(report.seconds), "duration"
 
 
 def _troubles(details: BackupDetails) -> Iterator[str]:
@@ -83,7 +84,7 @@ def _chain(details: BackupDetails) -> str:
 
 
 def _speed(details: BackupDetails) -> Iterator[str]:
-    """The rate over the run, and what took longest."""
+    """Yield the HTML for the throughput chart and the list of the slowest ranges."""
     pace = details.report.pace if details.report is not None else None
     if pace is None:
         if details.summary.is_complete:
@@ -98,7 +99,7 @@ def _speed(details: BackupDetails) -> Iterator[str]:
 
 
 def _rates(pace: Pace) -> str:
-    """Columns of the bytes read a second; of a run that was over at once, nothing."""
+    """Return a chart of bytes read per second, or "" if the run was too short for one."""
     joined = -(-len(pace.plain_bytes) // _MAX_COLUMNS)
     starts = range(0, len(pace.plain_bytes), joined or 1)
     step = pace.step * joined
@@ -141,7 +142,7 @@ def _regions(details: BackupDetails) -> Iterator[str]:
 
 
 def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
-    """A bar for each group by its stored size, with its name and a note."""
+    """Yield a bar for each (name, note, totals) group, scaled by its stored size."""
     most = max((totals.size for _, _, totals in groups), default=0) or 1
     for name, note, totals in groups:
         spans = (BarSpan(0.0, totals.size / most),)
@@ -150,5 +151,5 @@ def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
 
 
 def _seconds(seconds: float) -> str:
-    """A time span, short ones to the tenth."""
+    """Format a duration, to a tenth of a second if it is under a minute."""
     return f"{seconds:.1f}s" if seconds < _MINUTE else format_duration(seconds)

@@ -1,8 +1,8 @@
-"""What pages are made of, as HTML: texts, figures, bars and columns.
+"""Build the HTML elements of report pages: text, statistics, bars and column charts.
 
-All text goes through `text`: names, keys and messages come from anywhere. There is no script, and
-the page's own policy forbids whatever is not in it. The browser lays all out, for a telephone as
-for a wide screen; colours follow the reader's choice of light or dark.
+All text is escaped by `text`, because names, keys and messages are untrusted. Pages contain no
+scripts, and their Content Security Policy forbids external resources. The layout adapts to the
+screen's width, and the colours follow the reader's light or dark preference.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ _MAX_STEPS_IN = 8
 
 
 class BarSpan(Struct, frozen=True):
-    """A part of a bar from `start` to `end`, both of 0 to 1; a dot where both are the same.
+    """A segment of a bar from `start` to `end` (both 0 to 1), drawn as a dot if they are equal.
 
-    `look` is a class of the style: `pale` beside what matters, `bad`, or nothing.
+    `look` is a CSS class: `pale` for secondary information, `bad` for errors, or empty.
     """
 
     start: float
@@ -38,7 +38,7 @@ class BarSpan(Struct, frozen=True):
 
 
 class Bar(Struct, frozen=True):
-    """A line with a bar: a label, moved in by `depth` steps, a value, and a note below each."""
+    """A bar chart row: a label indented by `depth` levels and a value, each with a note below."""
 
     label: str
     note: str
@@ -49,22 +49,23 @@ class Bar(Struct, frozen=True):
 
 
 class ChartColumn(Struct, frozen=True):
-    """A column of a chart, `height` being of 0 to 1; `title` is told where the mouse rests."""
+    """A column of a chart, with a `height` from 0 to 1 and the tooltip `title`."""
 
     height: float
     title: str
     look: str = ""
 
 
-def text(told: str) -> str:
-    """Text as it may stand between tags and in attributes, users' data hidden if that is asked."""
-    return escape(printable(redacted(told)))
+def text(content: str) -> str:
+    """Escape text for HTML content or attributes, redacting user data if --redact is on."""
+    return escape(printable(redacted(content)))
 
 
 def page(title: str, subtitle: str, body: Iterable[str], now: float, state: str = "") -> str:
-    """A whole page; what `body` has is HTML already. `state` is a backup's, beside the title.
+    """Return a complete HTML document around `body`, which must already be HTML.
 
-    `now` is when it is made, in unix seconds.
+    `state` is a backup's state, shown next to the title. `now` is the page's creation time in Unix
+    seconds.
     """
     style = Path(__file__).with_name("style.css").read_text("utf-8")
     badge = f' <span class="state {text(state)}">{text(state)}</span>' if state else ""
@@ -80,41 +81,41 @@ def page(title: str, subtitle: str, body: Iterable[str], now: float, state: str 
 
 
 def to_minute(moment: datetime) -> str:
-    """A moment for people; the page says of which zone its times are."""
+    """Format a time to the minute, without a zone; the page's footer states the zone."""
     return f"{moment:%Y-%m-%d %H:%M}"
 
 
 def section(title: str, *parts: str, look: str = "") -> str:
-    """Parts under a heading; nothing without any."""
+    """Return a section with a heading and the HTML `parts`, or "" if they are empty."""
     inner = "".join(parts)
     return f'<section class="{look}"><h2>{text(title)}</h2>\n{inner}</section>\n' if inner else ""
 
 
-def figures(told: Iterable[tuple[str, str]]) -> str:
-    """What matters most, large: a value, and what it is."""
-    cells = (f"<div><b>{text(value)}</b><span>{text(name)}</span></div>" for value, name in told)
+def figures(items: Iterable[tuple[str, str]]) -> str:
+    """Return the HTML for the page's headline statistics, given as (value, label) pairs."""
+    cells = (f"<div><b>{text(value)}</b><span>{text(name)}</span></div>" for value, name in items)
     return f'<div class="figures">{"".join(cells)}</div>\n'
 
 
-def facts(told: Iterable[tuple[str, str]]) -> str:
-    """Names with what is to be said of each."""
-    lines = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>\n" for name, value in told)
+def facts(items: Iterable[tuple[str, str]]) -> str:
+    """Return an HTML definition list of (name, value) pairs, or "" if there are none."""
+    lines = "".join(f"<dt>{text(name)}</dt><dd>{text(value)}</dd>\n" for name, value in items)
     return f"<dl>{lines}</dl>\n" if lines else ""
 
 
-def lines(told: Iterable[str], look: str = "") -> str:
-    """A paragraph for each."""
-    return "".join(f'<p class="{look}">{text(line)}</p>\n' for line in told)
+def lines(paragraphs: Iterable[str], look: str = "") -> str:
+    """Return an HTML paragraph for each line, with the CSS class `look`."""
+    return "".join(f'<p class="{look}">{text(line)}</p>\n' for line in paragraphs)
 
 
-def legend(told: Iterable[tuple[str, str]]) -> str:
-    """What the looks of bars mean: a look, and its meaning."""
-    parts = (f'<span><i class="{look}"></i>{text(meaning)}</span>' for look, meaning in told)
+def legend(items: Iterable[tuple[str, str]]) -> str:
+    """Return the HTML for a chart's legend, given as (CSS class, meaning) pairs."""
+    parts = (f'<span><i class="{look}"></i>{text(meaning)}</span>' for look, meaning in items)
     return f'<p class="legend">{"".join(parts)}</p>\n'
 
 
 def bars(shown: Iterable[Bar], axis: Sequence[str] = ()) -> str:
-    """Lines with a bar each; `axis` is told above them, from the left end to the right one."""
+    """Return an HTML bar chart, with the `axis` labels above it from left to right."""
     ends = "".join(f"<span>{text(end)}</span>" for end in axis)
     above = f'<div class="bar axis"><b></b><div>{ends}</div><b></b></div>\n' if axis else ""
     inner = "".join(map(_bar, shown))
@@ -131,8 +132,8 @@ def _bar(bar: Bar) -> str:
     )
 
 
-def _note(told: str) -> str:
-    return f"<small>{text(told)}</small>" if told else ""
+def _note(note: str) -> str:
+    return f"<small>{text(note)}</small>" if note else ""
 
 
 def _span(span: BarSpan) -> str:
@@ -143,7 +144,7 @@ def _span(span: BarSpan) -> str:
 
 
 def columns(shown: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str:
-    """Columns side by side; `most` is what the highest stands for, `ends` stand below."""
+    """Return an HTML column chart; `most` labels its maximum and `ends` its horizontal axis."""
     drawn = "".join(
         f'<rect x="{place + 0.1:.1f}" y="{100 - column.height * 100:.2f}" width="0.8" '
         f'height="{column.height * 100:.2f}" class="{column.look}">'

@@ -1,4 +1,4 @@
-"""What a repository holds, as a page: chains along one line of time, and how they grow."""
+"""Render a repository as an HTML page: its backup chains on a timeline, and their sizes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MAX_TROUBLES = 30
 
 
 def repository_page(catalog: Catalog, now: float) -> str:
-    """The page of a catalogue; `now` is in unix seconds."""
+    """Return the HTML page of a repository's catalog; `now` is in Unix seconds."""
     complete = [backup for backup in catalog.backups if backup.is_complete]
     facts = [backup.facts for backup in complete]
     found = [step for root in catalog.chains.roots for step in _walk(root)]
@@ -44,10 +44,10 @@ def repository_page(catalog: Catalog, now: float) -> str:
                     (_age(complete, now), "since the newest"),
                 ]
             ),
-            html.section("Worth a look", html.lines(_troubles(found)), look="bad"),
-            html.section("What each takes, the oldest first", _sizes(catalog)),
+            html.section("Problems", html.lines(_troubles(found)), look="bad"),
+            html.section("Backup sizes, oldest first", _sizes(catalog)),
             html.section(
-                "When each was taken",
+                "Timeline",
                 html.bars(bars, time.axis()) or html.lines(["There are no backups here."], "dim"),
                 html.lines([f"and {format_count(older, 'older backup')}"] if older else [], "dim"),
             ),
@@ -57,12 +57,12 @@ def repository_page(catalog: Catalog, now: float) -> str:
 
 
 def _walk(root: ChainNode) -> Iterator[tuple[ChainNode, int]]:
-    """A backup and all that builds on it, each with how many steps it is to be moved in."""
+    """Yield a backup and all backups that depend on it, each with its indentation level."""
     left = [(root, 0)]
     while left:
         node, depth = left.pop()
         yield node, depth
-        # What goes on without a fork is one line of descent, and needs no steps.
+        # A chain without branches needs no further indentation.
         deeper = depth + (depth == 0 or len(node.children) > 1)
         left += [(child, deeper) for child in reversed(node.children)]
 
@@ -78,21 +78,21 @@ def _notes(node: ChainNode, has_several_stores: bool) -> Iterator[str]:
 
 def _troubles(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
     troubles = [
-        f"{node.backup.name}: {'; '.join([node.backup.state.value, *told])}"
+        f"{node.backup.name}: {'; '.join([node.backup.state.value, *problems])}"
         for node, _ in found
-        if (told := [*troubles_of(node), *_lost_with(node)])
+        if (problems := [*troubles_of(node), *_describe_dependents(node)])
     ]
     yield from troubles[-_MAX_TROUBLES:]
     if len(troubles) > _MAX_TROUBLES:
         yield f"and {format_count(len(troubles) - _MAX_TROUBLES, 'older one')}"
 
 
-def _lost_with(node: ChainNode) -> Iterator[str]:
-    """What cannot be restored either where a backup is damaged."""
+def _describe_dependents(node: ChainNode) -> Iterator[str]:
+    """Yield a note on how many backups depend on a corrupt one, and so cannot be restored."""
     if node.backup.state is BackupState.DAMAGED:
         count = sum(1 for _ in _walk(node)) - 1
         if count:
-            yield f"built on by {format_count(count, 'other')}"
+            yield f"required by {format_count(count, 'other backup')}"
 
 
 def _sizes(catalog: Catalog) -> str:

@@ -1,4 +1,4 @@
-"""Backups along one line of time, by the timestamps of their data."""
+"""Place backups on a timeline according to their start and end timestamps."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _YEAR = len("2026-")
 
 
 class Timeline:
-    """Places backups between the first and the last moment that one of them tells of."""
+    """A time axis from the earliest to the latest timestamp of a set of backups."""
 
     def __init__(self, backups: Sequence[BackupSummary]) -> None:
         facts = [backup.facts for backup in backups if backup.is_complete]
@@ -27,7 +27,7 @@ class Timeline:
         self._first, self._last = min(times, default=0), max(times, default=0)
 
     def axis(self) -> list[str]:
-        """The moments at the line's quarters; none where there is but one."""
+        """Return time labels at each quarter of the axis, or none if it spans no time."""
         span = self._last - self._first
         if not span:
             return []
@@ -36,14 +36,14 @@ class Timeline:
         return [f"{to_datetime(compose(moment)):{form}}" for moment in quarters]
 
     def bar(self, backup: BackupSummary, notes: Iterable[str] = (), depth: int = 0) -> Bar:
-        """From what a backup builds on to its end; of one that builds on nothing, its end alone."""
+        """Return a bar from a backup's start to its end timestamp; a dot for a full backup."""
         facts = backup.facts
         end = self._place(facts.end_ts)
         start = self._place(facts.start_ts) if facts.start_ts else end
         look = {BackupState.COMPLETE: "", BackupState.DAMAGED: "bad"}.get(backup.state, "pale")
         return Bar(
             backup.name,
-            " · ".join([told for told in (window_of(backup), *notes) if told]),
+            " · ".join([part for part in (window_of(backup), *notes) if part]),
             (BarSpan(start, end, look),) if facts.end_ts else (),
             format_size(facts.size) if facts.files else backup.state.value,
             format_count(facts.total_kvs, "record") if facts.files else "",
@@ -56,7 +56,7 @@ class Timeline:
 
 
 def window_of(backup: BackupSummary) -> str:
-    """The span of time a backup covers, to the minute; only its kind where it has none."""
+    """Format a backup's time range to the minute, or return its kind if it has no timestamps."""
     facts = backup.facts
     if not facts.end_ts:
         return facts.kind
@@ -68,6 +68,6 @@ def window_of(backup: BackupSummary) -> str:
 
 
 def day_of(backup: BackupSummary) -> str:
-    """The day that a backup is of; nothing where it has no timestamps."""
+    """Format the date of a backup's end timestamp, or return "" if it has none."""
     end_ts = backup.facts.end_ts
     return f"{to_datetime(end_ts):%d %b %Y}" if end_ts else ""

@@ -1,4 +1,4 @@
-"""What has been done so far in a run, and how long the rest may take: figures, no display."""
+"""Count a run's progress and estimate the remaining time, independently of any display."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 
 class RangeInWork(Struct):
-    """The range that a worker has, with what it has emitted of it so far."""
+    """The range that a worker is processing, with the pairs and bytes it has written so far."""
 
     backup_range: JobRange
     kvs: int = 0
@@ -19,9 +19,9 @@ class RangeInWork(Struct):
 
 
 class ProgressCounters:
-    """Adds up a run's events; takes the same calls as a listener, in the same order.
+    """Progress totals of a run, updated by the same sequence of events that a listener receives.
 
-    `clock` gives seconds that never go back.
+    `clock` returns monotonic seconds.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -30,79 +30,79 @@ class ProgressCounters:
         self.started(0, None)
 
     def started(self, total_ranges: int, approximate_keys: int | None) -> None:
-        """A run of so many ranges begins; the clock starts now, and all counts at 0."""
-        self._begun = self._clock()
+        """Reset the counters and start the clock for a run of `total_ranges` ranges."""
+        self._started_at = self._clock()
         self._passed_keys = 0
         self._done_kvs = self._done_bytes = 0
         self.done = self.failed = 0
         self.total, self._approximate_keys = total_ranges, approximate_keys
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """A worker begins a range."""
+        """Record that a worker has started a range."""
         self.workers[worker] = RangeInWork(backup_range)
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """A worker has emitted so much of its range."""
+        """Record how many pairs and bytes of its current range a worker has written so far."""
         if (work := self.workers.get(worker)) is not None:
             work.kvs, work.plain_bytes = kvs, plain_bytes
 
     def range_done(self, worker: int, kvs: int, plain_bytes: int, count: int = 1) -> None:
-        """A worker's range is saved, or `count` of them as one, with so much in it."""
+        """Record that a worker has saved its range, which may combine `count` planned ranges."""
         self.done += count
         self._done_kvs += kvs
         self._done_bytes += plain_bytes
-        self._pass(self.workers.pop(worker, None))
+        self._count_finished_keys(self.workers.pop(worker, None))
 
     def range_failed(self, worker: int, backup_range: JobRange) -> None:
-        """A range failed; what was emitted of it counts no more."""
+        """Record that a range failed, and discard its partial counts."""
         self.failed += 1
-        self._pass(RangeInWork(backup_range))
+        self._count_finished_keys(RangeInWork(backup_range))
         work = self.workers.get(worker)
         if work is not None and work.backup_range == backup_range:
             del self.workers[worker]
 
     @property
     def kvs(self) -> int:
-        """Records emitted, of ranges that are done or in work."""
-        return self._done_kvs + sum(work.kvs for work in self._in_work())
+        """The number of key-value pairs written for finished and active ranges."""
+        return self._done_kvs + sum(work.kvs for work in self._active_ranges())
 
     @property
     def plain_bytes(self) -> int:
-        """Bytes of keys and values emitted, of ranges that are done or in work."""
-        return self._done_bytes + sum(work.plain_bytes for work in self._in_work())
+        """The uncompressed bytes of keys and values written for finished and active ranges."""
+        return self._done_bytes + sum(work.plain_bytes for work in self._active_ranges())
 
     @property
     def elapsed(self) -> float:
-        """Seconds since the run began."""
-        return max(0.0, self._clock() - self._begun)
+        """The seconds since the run started."""
+        return max(0.0, self._clock() - self._started_at)
 
     @property
     def bytes_per_second(self) -> float:
-        """The mean rate of plain bytes since the run began."""
+        """The average throughput since the run started, in uncompressed bytes per second."""
         return self.plain_bytes / self.elapsed if self.elapsed > 0 else 0.0
 
     @property
     def seconds_left(self) -> float | None:
-        """How long the rest would take at the mean speed so far; None while that is unknown.
+        """The estimated remaining seconds at the average speed so far, or None if unknown.
 
-        Measured in keys where the region map has estimates of them, otherwise in ranges.
+        Progress is measured in keys if the Region map has key estimates, and otherwise in ranges.
         """
         finished = self.done + self.failed
         if finished >= self.total:
             return 0.0
         fraction = finished / self.total
         if self._approximate_keys:
-            # A range's own estimate stands for it, not what was found in it: an incremental
-            # backup emits few of the keys it passes.
-            passed = self._passed_keys + sum(_keys_passed(work) for work in self._in_work())
+            # Count a finished range by its estimate rather than its output, because an incremental
+            # backup writes few of the keys that it scans.
+            passed = self._passed_keys + sum(_keys_passed(work) for work in self._active_ranges())
             fraction = min(1.0, passed / self._approximate_keys)
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
     def in_words(self, *, finished: bool = False) -> str:
-        """All figures on one line: of a run under way, or of one that is over."""
+        """Format the progress as one line, ending with the time left or, if finished, taken."""
         parts = [
             f"{format_count(self.done)}/{format_count(self.total, 'range')}",
-            # Hashes are compared without a look at keys.
+            # A comparison by hash counts bytes but no keys.
             *([format_count(self.kvs, "key")] if self.kvs or not self.plain_bytes else []),
             format_size(self.plain_bytes),
             f"{format_size(self.bytes_per_second)}/s",
@@ -115,11 +115,11 @@ class ProgressCounters:
             parts.append(f"{format_duration(left)} left")
         return ", ".join(parts)
 
-    def _in_work(self) -> list[RangeInWork]:
-        # A copy: a display may read from another thread than the one that adds up.
+    def _active_ranges(self) -> list[RangeInWork]:
+        # Copy the list, because a display may read it from another thread.
         return list(self.workers.values())
 
-    def _pass(self, work: RangeInWork | None) -> None:
+    def _count_finished_keys(self, work: RangeInWork | None) -> None:
         if work is not None:
             self._passed_keys += work.backup_range.region.approximate_keys or 0
 

@@ -1,4 +1,4 @@
-"""A run as lines of JSON on stderr: its beginning, each range's end, progress now and then."""
+"""Log a run as JSON lines on stderr: its start, each range's result and periodic progress."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from bkctl.ui.terminal import log
 
 
 class JsonListener(PeriodicListener):
-    """Writes a run's events to the log; `clock` gives seconds that never go back."""
+    """A listener that writes a run's events to the JSON log; `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], *, says_progress: bool) -> None:
         super().__init__(clock)
@@ -73,7 +73,7 @@ class JsonListener(PeriodicListener):
 
 
 def log_report(report: Report) -> None:
-    """Write a run's outcome to the log: what it skipped, and whether it is published."""
+    """Log a run's skipped Regions, and whether its backup was finalized."""
     for skip in report.skipped:
         message = f"region {skip.region_id} skipped: {skip.reason}"
         log.detail("range_skipped", message, region_id=skip.region_id, reason=skip.reason)

@@ -1,4 +1,4 @@
-"""What displays of a run share: the line that tells a failure, a stream that raises nothing."""
+"""Provide helpers for progress displays: the failure line, and streams that ignore errors."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from bkctl.ui.terminal.keys import describe_key, shorten_middle
 from bkctl.ui.terminal.printable import printable
 
 _MAX_SHOWN_KEY = 60
-# What writing to a closed, full or torn-down stream raises.
+# The exceptions raised by writing to a closed, full or destroyed stream.
 _STREAM_ERRORS = (OSError, ValueError)
 
 
 def failure_line(backup_range: JobRange, kind: str, message: str = "") -> str:
-    """A failed range on one line: which, and why, if there is a message."""
+    """Format a failed range as one line: its Region, keys, error kind and optional message."""
     start = shorten_middle(describe_key(backup_range.raw_start_key, "(start)"), _MAX_SHOWN_KEY)
     end = shorten_middle(describe_key(backup_range.raw_end_key, "(end)"), _MAX_SHOWN_KEY)
     why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
@@ -25,34 +25,34 @@ def failure_line(backup_range: JobRange, kind: str, message: str = "") -> str:
 
 
 class QuietStream:
-    """Passes on to a stream what it takes; what cannot be written is lost without an error."""
+    """A text stream wrapper that silently drops output that cannot be written."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        # Displays choose their characters by it.
+        # Displays use the encoding to choose their characters.
         self.encoding = stream.encoding
 
     def write(self, text: str) -> int:
-        """Write the text, or not."""
+        """Write the text, ignoring stream errors."""
         with contextlib.suppress(*_STREAM_ERRORS):
             self._stream.write(text)
         return len(text)
 
     def line(self, text: str) -> None:
-        """Write the text, printable, as a line, or not; the log's file gets it, too."""
+        """Write a redacted and escaped line to the stream and the log file, ignoring errors."""
         text = printable(redaction.text(text))
         log.record(text)
         self.write(text + "\n")
         self.flush()
 
     def flush(self) -> None:
-        """Flush the stream, or not."""
+        """Flush the stream, ignoring stream errors."""
         with contextlib.suppress(*_STREAM_ERRORS):
             self._stream.flush()
 
 
 class OnlyRecorded(QuietStream):
-    """Lines for the log's file alone, where people see a live display instead."""
+    """A stream whose lines go only to the log file, for use alongside a live display."""
 
     def __init__(self) -> None:
         super().__init__(io.StringIO())

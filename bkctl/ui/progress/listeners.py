@@ -1,7 +1,7 @@
-"""Progress of a run on stderr: a live display on a terminal, a line now and then elsewhere.
+"""Show a run's progress on stderr: a live display on a terminal, periodic lines elsewhere.
 
-A display is a comfort: one that cannot write (a closed or full stderr) falls silent and leaves the
-run alone.
+Progress output is optional. If stderr is closed or full, the output is dropped and the run
+continues.
 """
 
 from __future__ import annotations
@@ -27,20 +27,24 @@ def make_listener(
     clock: Callable[[], float] = time.monotonic,
     says_why: bool = True,
 ) -> Listener:
-    """The display for a mode of --progress: `auto`, `rich`, `plain` or `none`.
+    """Return the progress listener for a --progress mode: `auto`, `rich`, `plain` or `none`.
 
-    `auto` is rich on a terminal that can move its cursor, otherwise plain. `stream` None is
-    stderr. Where the log is JSON, so is progress; `none` then leaves its regular lines out. Without
-    `says_why`, people see which ranges failed, and why only at the end, from the run itself.
-    Raises UsageError for another mode; the listener's own methods raise nothing.
+    `auto` means rich on a terminal that can move its cursor, and plain otherwise. `stream` defaults
+    to stderr. If the log format is JSON, progress is JSON too, and `none` omits only the periodic
+    lines. If `says_why` is false, failed ranges are shown without their error messages, which the
+    run reports at its end.
+
+    Raises UsageError for an invalid mode. The listener's own methods never raise.
     """
     if mode not in ("auto", "rich", "plain", "none"):
-        raise UsageError(f"{mode!r} is no way to show progress; use auto, rich, plain or none")
+        raise UsageError(f"{mode!r} is not a valid --progress mode; use auto, rich, plain or none")
     if quiet.is_on():
         mode = "none"
     if log.is_json():
         if mode == "rich":
-            raise UsageError("--progress rich cannot go with --log-format json; leave one out")
+            raise UsageError(
+                "--progress rich cannot be combined with --log-format json; remove one of them"
+            )
         return JsonListener(clock, says_progress=mode != "none")
     stream = stream or sys.stderr
     if mode == "none" or stream is None:  # a closed stderr is None
@@ -55,12 +59,12 @@ def make_listener(
 
 
 def is_screen(stream: TextIO) -> bool:
-    """Whether the stream is a terminal that can move its cursor."""
+    """Return whether the stream is a terminal that can move its cursor."""
     return stream.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "unknown")
 
 
 class PlainListener(PeriodicListener):
-    """One line of figures every ten seconds at most, one at the end, one for each failure."""
+    """A listener that prints progress at most every ten seconds, at the end, and on failures."""
 
     def __init__(
         self, stream: QuietStream, clock: Callable[[], float], *, says_why: bool = True

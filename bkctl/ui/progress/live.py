@@ -1,4 +1,4 @@
-"""The live display: two lines for the run, one of them with a bar, and one for each worker."""
+"""Show live progress on a terminal: a progress bar, the totals and one line per worker."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _KEY_WIDTH = 40
 
 
 class RichListener(Listener):
-    """Draws a run's state four times a second, and failures above it as they come."""
+    """A live display that redraws four times per second and prints failures above itself."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class RichListener(Listener):
             get_renderable=self._render,
             console=self._console,
             refresh_per_second=_REFRESHES_PER_SECOND,
-            # Results on stdout are for other programs and stay as they are.
+            # Leave stdout unchanged, because other programs read the results from it.
             redirect_stdout=False,
         )
 
@@ -71,7 +71,7 @@ class RichListener(Listener):
         self._live.stop()
 
     def _render(self) -> RenderableType:
-        """What is on the screen now; called from the display's own thread."""
+        """Return the display's current content; called from the display's own thread."""
         lines: list[RenderableType] = [self._bar(), self._figures()]
         if not self._is_over:
             workers = dict(self._tally.workers)

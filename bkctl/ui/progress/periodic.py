@@ -1,4 +1,4 @@
-"""What displays of lines have in common: a tally of the run, told now and then and at its end."""
+"""Provide the base class for listeners that report progress periodically and at the end."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ PERIOD_SECONDS = 10.0
 
 
 class PeriodicListener(Listener):
-    """Keeps the tally; a subclass says how it is told, and what else is."""
+    """A listener that counts progress and calls `tell`, which subclasses
+    implement, periodically.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        """`clock` gives seconds that never go back."""
+        """`clock` must return monotonic seconds."""
         self._clock = clock
         self.tally = ProgressCounters(clock)
         self._last = clock()
         self._is_running = False
 
     def tell(self, *, finished: bool = False) -> None:
-        """Tell of the tally: every ten seconds at most, and once the run has `finished`."""
+        """Report the progress; called at most every ten seconds, and when the run has finished."""
         raise NotImplementedError
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
@@ -31,26 +33,26 @@ class PeriodicListener(Listener):
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
         self.tally.range_started(worker, backup_range)
-        self._tell_if_due()
+        self._report_if_due()
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
         self.tally.advanced(worker, kvs, plain_bytes)
-        self._tell_if_due()
+        self._report_if_due()
 
     def range_done(self, worker: int, done: DoneRange) -> None:
         self.tally.range_done(worker, done.kvs, done.plain_bytes, done.count)
-        self._tell_if_due()
+        self._report_if_due()
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         self.tally.range_failed(worker, backup_range)
-        self._tell_if_due()
+        self._report_if_due()
 
     def finished(self) -> None:
         if self._is_running:
             self._is_running = False
             self.tell(finished=True)
 
-    def _tell_if_due(self) -> None:
+    def _report_if_due(self) -> None:
         if self._clock() - self._last >= PERIOD_SECONDS:
             self._last = self._clock()
             self.tell()

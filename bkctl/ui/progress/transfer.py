@@ -1,4 +1,4 @@
-"""Progress of files on their way, on stderr: one line, rewritten on a terminal, else repeated."""
+"""Show file transfer progress on stderr, as one updating line or as periodic lines."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _REWRITE = "\r\x1b[K"
 
 
 class TransferLine:
-    """Shows how far a transfer is, in a mode of --progress; a stream that fails is left alone.
+    """The progress display of a file transfer, for a --progress mode. Stream errors are ignored.
 
-    `clock` gives seconds that never go back.
+    `clock` returns monotonic seconds.
     """
 
     def __init__(
@@ -36,7 +36,9 @@ class TransferLine:
     ) -> None:
         stream = stream or sys.stderr
         if log.is_json() and mode == "rich":
-            raise UsageError("--progress rich cannot go with --log-format json; leave one out")
+            raise UsageError(
+                "--progress rich cannot be combined with --log-format json; remove one of them"
+            )
         self._is_silent = (
             mode == "none" or quiet.is_on() or stream is None
         )  # a closed stderr is None
@@ -51,31 +53,31 @@ class TransferLine:
         )
         self._stream = QuietStream(stream) if stream is not None else None
         self._clock = clock
-        self._begun = clock()
-        self._due = self._begun + (0.0 if self._is_live else PERIOD_SECONDS)
-        self._next_record = self._begun + PERIOD_SECONDS
+        self._started_at = clock()
+        self._due = self._started_at + (0.0 if self._is_live else PERIOD_SECONDS)
+        self._next_record = self._started_at + PERIOD_SECONDS
 
     def show(self, progress: FetchProgress) -> None:
-        """Show it, if it is time for another look."""
+        """Show the progress if the next update is due."""
         now = self._clock()
         if self._is_silent or now < self._due:
             return
         self._due = now + (_LIVE_SECONDS if self._is_live else PERIOD_SECONDS)
         if log.is_json():
-            log.detail("progress", self._words(progress), **asdict(progress))
+            log.detail("progress", self._format_progress(progress), **asdict(progress))
             return
-        self._write(self._words(progress))
+        self._write(self._format_progress(progress))
         if self._is_live and now >= self._next_record:
             self._next_record = now + PERIOD_SECONDS
-            log.record(self._words(progress))
+            log.record(self._format_progress(progress))
 
     def close(self) -> None:
-        """Clear a line that was rewritten."""
+        """Clear the progress line if it was being updated in place."""
         if self._is_live:
             self._write("")
 
-    def _words(self, progress: FetchProgress) -> str:
-        elapsed = max(self._clock() - self._begun, 1e-3)
+    def _format_progress(self, progress: FetchProgress) -> str:
+        elapsed = max(self._clock() - self._started_at, 1e-3)
         parts = [
             f"{format_count(progress.files)}/{format_count(progress.total_files, 'file')}",
             f"{format_size(progress.size)} of {format_size(progress.total_size)}",

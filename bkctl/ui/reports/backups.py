@@ -1,4 +1,4 @@
-"""One backup for people and as JSON."""
+"""Format the details of one backup as text and as JSON."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MAX_FILE = 56
 
 
 def summary_document(backup: BackupSummary) -> dict[str, object]:
-    """One backup's figures as JSON; unknown ids, timestamps and keys are null."""
+    """Return a backup's summary as a JSON object; unknown IDs, timestamps and keys are null."""
     facts, claim = backup.facts, backup.claim
     return {
         "name": backup.name,
@@ -62,7 +62,7 @@ def summary_document(backup: BackupSummary) -> dict[str, object]:
 
 
 def describe_window(backup: BackupSummary) -> str:
-    """The span of time a backup covers; only its kind where it has no timestamps."""
+    """Format a backup's time range, or return its kind if it has no timestamps."""
     facts = backup.facts
     if not facts.end_ts:
         return facts.kind
@@ -71,12 +71,12 @@ def describe_window(backup: BackupSummary) -> str:
 
 
 def _time(ts: int) -> str:
-    """A TSO's time without its counter, which the TSO beside it has."""
+    """Format a TSO's time without its logical counter, as the exact TSO is shown next to it."""
     return format_ts(compose(physical_ms(ts)))
 
 
 def details_document(details: BackupDetails) -> dict[str, object]:
-    """The JSON document of one backup."""
+    """Return the JSON document with all details of one backup."""
     meta, table, facts = details.meta, details.table_format, details.summary.facts
     return {
         **summary_document(details.summary),
@@ -136,7 +136,7 @@ def _ratio(plain: int, stored: int) -> float | None:
 
 
 def print_details(page: Page, details: BackupDetails, now: float) -> None:
-    """Print one backup; `now` is in unix seconds."""
+    """Print the details of one backup; `now` is in Unix seconds."""
     backup, meta = details.summary, details.meta
     page.line(f"{page.bold(backup.name)}: {backup.state.value}")
     for name, text in facts_of(details, now):
@@ -170,16 +170,19 @@ def print_details(page: Page, details: BackupDetails, now: float) -> None:
 def _known_through(backup: BackupSummary) -> Iterator[tuple[str, str]]:
     through = backup.facts.through
     if through and through < (backup.facts.end_ts or 0):
-        yield "complete", f"known to be so through {format_ts(through)}"
+        yield (
+            "complete",
+            f"only up to the recovery point {format_ts(through)}; later writes may be missing",
+        )
 
 
 def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
-    """What is to be said of a backup, each by its name; `now` is in unix seconds."""
+    """Yield a backup's properties as (label, text) pairs; `now` is in Unix seconds."""
     backup, facts, meta = details.summary, details.summary.facts, details.meta
     if backup.remark:
         yield "remark", backup.remark
     if backup.marks.is_pinned:
-        yield "pinned", "bkctl prune keeps it, with all it builds on"
+        yield "pinned", "bkctl prune keeps this backup and the backups it depends on"
     if backup.marks.tags:
         yield "tags", ", ".join(backup.marks.tags)
     if backup.claimed_by:
@@ -200,12 +203,15 @@ def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
     yield from _known_through(backup)
     yield from _ranges(details)
     if facts.cluster_id or facts.store_id:
-        yield "of", f"cluster {facts.cluster_id or '?'}, store {facts.store_id or 'several'}"
+        yield "source", f"cluster {facts.cluster_id or '?'}, store {facts.store_id or 'several'}"
     if details.tables is not None:
         yield "tables", printable(format_names(names(details.tables.listed)))
     if meta is not None and facts.kind == "incr":
         names_of_chain = " → ".join(backup.name for backup in details.chain)
-        yield "chain", names_of_chain or "its base is missing; it cannot be restored"
+        yield (
+            "chain",
+            names_of_chain or "a base backup is missing, so this backup cannot be restored",
+        )
     if meta is not None:
         ratio = _ratio(facts.total_bytes, facts.size)
         yield (
@@ -222,7 +228,7 @@ def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
             else details.format_remark,
         )
         if meta.br_version:
-            yield "by", meta.br_version.strip().splitlines()[0]
+            yield "writer", meta.br_version.strip().splitlines()[0]
 
 
 def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
@@ -239,7 +245,7 @@ def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
 
 
 def shown_keys(keys: KeyRange) -> str:
-    """From which key to which, shortened."""
+    """Format a key range as "START to END", shortening long keys."""
     start = shorten_middle(describe_key(keys.start_key, "(start)"), _MAX_KEY)
     return f"{start} to {shorten_middle(describe_key(keys.end_key, '(end)'), _MAX_KEY)}"
 

@@ -1,6 +1,6 @@
-"""Catalogues for people and as JSON: what a repository holds.
+"""Format a repository's list of backups as text and as JSON.
 
-`list` draws what builds on what:
+`list` draws each backup chain as a tree:
 
     20261123T101500.000Z-full       complete   2h03m  …
     └─ 20261123T111500.000Z-incr    complete   1h03m  …
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 _MAX_LEAD = 32 * 3
-# Backups that follow each other, with none beside them, stand below each other from there on.
+# Beyond this indentation, a chain without branches is drawn straight down.
 _STRAIGHT_LEAD = 3
 _COLUMNS = (
     "backup",
@@ -42,7 +42,7 @@ _COLUMNS = (
 
 
 def catalog_document(catalog: Catalog) -> dict[str, object]:
-    """The JSON document of a catalogue: backups by name, and totals of the complete ones."""
+    """Return a catalog as JSON: the backups by name, and the totals of the complete ones."""
     complete = [backup for backup in catalog.backups if backup.is_complete]
     return {
         "storage": catalog.url,
@@ -67,7 +67,7 @@ def _summary_document(catalog: Catalog, backup: BackupSummary) -> dict[str, obje
 
 
 def print_catalog(page: Page, catalog: Catalog, now: float) -> None:
-    """Print a catalogue, chains as trees, and what it adds up to; `now` is in unix seconds."""
+    """Print a catalog's backup chains as trees, and its totals; `now` is in Unix seconds."""
     if not catalog.backups:
         page.line(f"{catalog.url}: no backups")
         return
@@ -78,7 +78,7 @@ def print_catalog(page: Page, catalog: Catalog, now: float) -> None:
 
 
 def _columns(catalog: Catalog) -> tuple[str, ...]:
-    """All but those that would tell the same of every backup."""
+    """Return the columns to print, omitting those that would be the same for every backup."""
     facts = [backup.facts for backup in catalog.backups]
     clusters = {each.cluster_id for each in facts if each.cluster_id}
     stores = {(each.cluster_id, each.store_id) for each in facts if each.cluster_id}
@@ -94,8 +94,8 @@ def _columns(catalog: Catalog) -> tuple[str, ...]:
 
 
 def _tree_rows(root: ChainNode, now: float, columns: Sequence[str]) -> Iterator[Row]:
-    """The rows of a backup and all that builds on it, however long the chain is."""
-    # What is to come, the next one last, with what is drawn before it and before those below it.
+    """Yield the rows for a backup and all backups that depend on it, without recursion."""
+    # A stack of (node, tree prefix of its own row, tree prefix of the rows below it).
     left = [(root, "", "")]
     while left:
         node, branch, lead = left.pop()
@@ -103,7 +103,7 @@ def _tree_rows(root: ChainNode, now: float, columns: Sequence[str]) -> Iterator[
         for child in reversed(node.children):
             is_last = child is node.children[-1]
             drawn, below = ("└─ ", "   ") if is_last else ("├─ ", "│  ")
-            # Of what lies still deeper, each line would be longer than the one before.
+            # Limit the indentation, or every line of a long chain would be longer than the last.
             is_straight = len(node.children) == 1 and len(child.children) == 1
             most = _STRAIGHT_LEAD if is_straight else _MAX_LEAD
             deeper = lead + below if len(lead) < most else lead
@@ -150,17 +150,20 @@ def _remarks(node: ChainNode) -> Iterator[str]:
 
 
 def troubles_of(node: ChainNode) -> Iterator[str]:
-    """What is odd about a backup, or missing for it."""
+    """Yield notes on a backup's problems, such as being unfinished or missing its base."""
     backup = node.backup
     if backup.state is BackupState.UNFINISHED and backup.claimed_by:
         stopped = "; that run has ended" if backup.is_running is False else ""
-        yield f"begun by {backup.claimed_by}{stopped}"
+        yield f"started by {backup.claimed_by}{stopped}"
     if backup.remark:
         yield backup.remark
     if node.is_orphan:
         same = " of the same databases" if backup.facts.br_tables else ""
-        needed = f"a backup{same} that ends at {backup.facts.start_ts}, or one before that"
-        yield f"needs {needed}; it is missing"
+        needed = (
+            f"a base backup{same} that ends at {backup.facts.start_ts}, or an earlier backup "
+            "in its chain"
+        )
+        yield f"needs {needed}; that backup is missing"
 
 
 def _totals(catalog: Catalog) -> str:

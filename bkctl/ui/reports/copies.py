@@ -1,4 +1,4 @@
-"""Copies of backups for people and as JSON."""
+"""Format the result of `bkctl copy` as text and as JSON."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
 
 _MAX_FINDINGS = 20
-_WORDS = {CopyState.PRESENT: "there already", CopyState.PLANNED: "would be copied"}
+_WORDS = {CopyState.PRESENT: "already present", CopyState.PLANNED: "would be copied"}
 
 
 def copy_document(request: CopyRequest, result: CopyResult) -> dict[str, object]:
-    """The JSON document of `copy --json`."""
+    """Return the JSON document that `copy --json` prints."""
     is_planned = any(backup.state is CopyState.PLANNED for backup in result.backups)
     status = "planned" if is_planned else "ok"
     return {
@@ -43,19 +43,19 @@ def copy_document(request: CopyRequest, result: CopyResult) -> dict[str, object]
 
 
 def print_copies(page: Page, request: CopyRequest, result: CopyResult) -> None:
-    """Say what became of each backup, and of all."""
+    """Print the copy result of each backup, followed by the totals."""
     for backup in result.backups:
         _print_one(page, backup)
     copied = [backup for backup in result.backups if backup.state is CopyState.COPIED]
-    there = sum(backup.state is CopyState.PRESENT for backup in result.backups)
+    present = sum(backup.state is CopyState.PRESENT for backup in result.backups)
     size = format_size(sum(backup.size for backup in copied))
     planned = sum(backup.state is CopyState.PLANNED for backup in result.backups)
     if planned:
-        outcome = f"{format_count(planned, 'backup')} would be copied, nothing is done"
+        outcome = f"{format_count(planned, 'backup')} would be copied (dry run)"
     else:
         took = format_duration(result.seconds)
         outcome = f"{format_count(len(copied), 'backup')} copied, {size} in {took}"
-    page.line(f"{page.bold(str(request.target))}: {outcome}; {there} there already")
+    page.line(f"{page.bold(str(request.target))}: {outcome}; {present} already present")
 
 
 def _print_one(page: Page, backup: Copied) -> None:

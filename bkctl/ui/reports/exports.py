@@ -1,4 +1,4 @@
-"""Exports for people and as JSON."""
+"""Format the result of `bkctl export` as text and as JSON."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_SHOWN = 50
 
 
 def export_document(report: ExportReport) -> dict[str, object]:
-    """The JSON document of `export --json`."""
+    """Return the JSON document that `export --json` prints."""
     return {
         "to": report.to,
         "status": _status(report),
@@ -63,7 +63,7 @@ def _status(report: ExportReport) -> str:
 
 
 def without_names(report: ExportReport) -> ExportReport:
-    """The report with a mark for each name of a table, wherever it stands."""
+    """Return a copy of the report with every table name replaced by the redaction mark."""
     names = [f"{each.database}.{each.table}" for each in report.tables]
     names.sort(key=len, reverse=True)
 
@@ -84,7 +84,7 @@ def without_names(report: ExportReport) -> ExportReport:
 
 
 def print_export(page: Page, report: ExportReport) -> None:
-    """Say what there is of each table, and of all."""
+    """Print each exported table's row count and size, followed by the totals."""
     for each in report.tables[:_MAX_SHOWN]:
         rows = "" if report.is_planned else f"{format_count(each.rows, 'row')}, "
         page.line(f"{each.database}.{each.table}: {rows}{format_size(each.size)}")
@@ -96,12 +96,12 @@ def print_export(page: Page, report: ExportReport) -> None:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
     as_of = f"as of {format_ts(report.end_ts)}" if report.end_ts else "as of the backup"
     if report.is_planned:
-        outcome = "would be exported, nothing is done"
+        outcome = "would be exported (dry run)"
     elif report.is_whole:
         took = format_duration(report.seconds)
         outcome = f"{format_count(report.rows, 'row')}, {format_size(report.size)} in {took}"
     else:
-        outcome = "not whole; --resume goes on with what is finished"
+        outcome = "incomplete; run the command again with --resume to continue"
     if report.left_out:
         outcome += f"; {format_count(len(report.left_out), 'table')} left out"
     page.line(f"{page.bold(report.to)}: {outcome}, {as_of}")

@@ -1,11 +1,12 @@
-"""What a backup says of keys: for people, and as JSON, where bytes are hexadecimal.
+"""Format key-value pairs and table rows from a backup as text and as JSON.
 
-    value in a row      for people            JSON
+    value in a row      text                  JSON
     NULL                NULL                  null
-    numbers, texts      as SQL gives them     the same, as a text: nothing is rounded
+    numbers, strings    as SQL shows them     the same, as a string, so nothing is rounded
     bits, other bytes   0x00FF                {"hex": "00FF"}
 
-For people, a text that may be taken for something else, or for more than one, is in quotes.
+In JSON, raw keys and values are hexadecimal. In text output, a string is quoted if it could be
+mistaken for another type or for several values.
 """
 
 from __future__ import annotations
@@ -26,23 +27,23 @@ if TYPE_CHECKING:
     from bkctl.repository.read.row_decoder import Row
 
 PAIR_COLUMNS = ("key", "value", "commit_ts", "backup", "table", "row")
-"""The names of what `pair_rows` gives."""
+"""The column names of the rows that `pair_rows` yields."""
 
 _STATES = {
-    KeyState.DELETED: "deleted, says {}",
-    KeyState.EXPIRED: "expired, says {}",
+    KeyState.DELETED: "deleted, according to {}",
+    KeyState.EXPIRED: "expired, according to {}",
     KeyState.NOT_FOUND: "not found in {}",
-    KeyState.NOT_COVERED: "nobody knows; it is not covered by {}",
+    KeyState.NOT_COVERED: "unknown, because the key is not covered by {}",
 }
 _LONGEST, _SHORT = 300, 24
 _GAP = 2
-# What texts have none of: controls but tabs and ends of lines.
+# Control characters other than tabs and line breaks mark a value as binary.
 _NO_TEXT = re.compile(r"[\x00-\x08\x0e-\x1f]")
 _UNCLEAR = re.compile(r'NULL|0x.*|".*|\s.*|.*\s|', re.DOTALL)
 
 
 def answer_document(entry: Entry, end_ts: int) -> dict[str, object]:
-    """An answer as JSON; `end_ts` is the TSO that it is as of."""
+    """Return the result of a key lookup as JSON; `end_ts` is the TSO at which it was read."""
     answer = entry.answer
     return {
         "key": answer.key.hex().upper(),
@@ -57,7 +58,7 @@ def answer_document(entry: Entry, end_ts: int) -> dict[str, object]:
 
 
 def print_answer(page: Page, entry: Entry) -> None:
-    """Print a key that was found."""
+    """Print a key that was found, with its value or row, size, commit timestamp and backup."""
     answer = entry.answer
     value = answer.value or b""
     page.line(page.bold(describe_key(answer.key)))
@@ -74,7 +75,7 @@ def print_answer(page: Page, entry: Entry) -> None:
 
 
 def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
-    """Why there is no value, on one line; `backups` are the chain's, oldest first."""
+    """Return a line that says why a key has no value; `backups` is the chain, oldest first."""
     what = _STATES[answer.state].format(answer.backup or " → ".join(backups))
     as_of = f" (as of {format_ts(end_ts)})" if end_ts else ""
     reason = f": {answer.remark}" if answer.remark else ""
@@ -82,7 +83,7 @@ def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
 
 
 def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
-    """Keys that were found, as JSON has them."""
+    """Yield a row of JSON values for each key that was found, in the order of PAIR_COLUMNS."""
     for entry in entries:
         each = entry.answer
         row = None if entry.row is None else row_document(entry.row)
@@ -91,7 +92,7 @@ def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
 
 
 def pair_line(page: Page, entry: Entry) -> str:
-    """A key with its value, or its row, on one line, which is cut where a terminal ends."""
+    """Format a key and its value or row as one line, truncated to the terminal's width."""
     key, value = describe_key(entry.answer.key), entry.answer.value or b""
     if entry.row is not None:
         key = shorten_middle(key, page.width // 2)  # the columns of a clustered key are in the row
@@ -105,7 +106,7 @@ def pair_line(page: Page, entry: Entry) -> str:
 
 
 def shown_value(value: bytes) -> str:
-    """A value as text if it is nothing but printable text, else in hexadecimal."""
+    """Format a value as text if it is printable UTF-8, and otherwise in hexadecimal."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -114,12 +115,12 @@ def shown_value(value: bytes) -> str:
 
 
 def row_document(row: Row) -> dict[str, object]:
-    """A row as JSON."""
+    """Return a table row as a JSON object that maps column names to values."""
     return {name: _document(value) for name, value in row.items()}
 
 
 def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
-    """A column a line, or more where a terminal has no room; there, very long values are cut."""
+    """Yield a line per column of a row. On a terminal, long values are wrapped or truncated."""
     width = max(map(len, row), default=0) + _GAP
     room = max(page.width - len(indent) - width, _SHORT)
     for name, value in row.items():
@@ -131,7 +132,7 @@ def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
 
 
 def row_in_line(row: Row, room: int) -> str:
-    """A row on one line; where it is longer than `room`, long values are cut, and then its end."""
+    """Format a row as one line of at most `room` characters, truncating long values first."""
     cells = [(name, _in_line(_shown(value))) for name, value in row.items()]
     line = " ".join(f"{name}={text}" for name, text in cells)
     if len(line) > room:
@@ -140,14 +141,14 @@ def row_in_line(row: Row, room: int) -> str:
 
 
 def _document(value: bytes | None) -> object:
-    text = None if value is None else _text_of(value)
+    text = None if value is None else _decode_text(value)
     return {"hex": value.hex().upper()} if value is not None and text is None else text
 
 
 def _shown(value: bytes | None) -> str:
     if value is None:
         return "NULL"
-    text = _text_of(value)
+    text = _decode_text(value)
     if text is None:
         return "0x" + value.hex().upper()
     return text if text.isprintable() and not _UNCLEAR.fullmatch(text) else _quoted(text)
@@ -157,8 +158,8 @@ def _in_line(text: str) -> str:
     return _quoted(text) if " " in text and text[0] != '"' else text
 
 
-def _text_of(value: bytes) -> str | None:
-    """The text that a value is; None for other bytes."""
+def _decode_text(value: bytes) -> str | None:
+    """Return a column value as text, or None if it is binary."""
     if isinstance(value, Bits):
         return None
     try:

@@ -1,7 +1,7 @@
-"""Plans and region maps as tables for people.
+"""Print backup plans and Region maps as text tables.
 
-A plan of a cluster may have a million ranges: it is printed in portions, each of them as wide as it
-has to be, and no narrower than the ones above.
+A cluster's plan can have a million ranges, so it is printed in batches. Each batch's columns are as
+wide as needed, and never narrower than in the previous batch.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from bkctl.ui.terminal.keys import describe_key, shorten_middle
 from bkctl.ui.terminal.output import Page
 
 _MAX_LISTED = 10
-# Rows that are laid out together.
-_PORTION = 8192
+# The number of rows that are laid out together.
+_BATCH_ROWS = 8192
 _MIB = 1 << 20
-# What a table needs that says on the same line why a region is read from a store.
+# The minimum page width for showing the reason for a replica selection in the same line.
 _WIDE = 120
 
 
 class MapProblem(Struct, frozen=True):
-    """Something wrong in a region map, with the keys it concerns as the map has them.
+    """A problem in a Region map, with the affected keys as they appear in the map.
 
-    `kind` is `overlap`, `duplicate`, `bad key` or `gap`; a gap has no region.
+    `kind` is `overlap`, `duplicate`, `bad key` or `gap`. A gap has no Region ID.
     """
 
     kind: str
@@ -49,17 +49,17 @@ class MapProblem(Struct, frozen=True):
     reason: str
 
     def as_json(self) -> dict[str, object]:
-        """The keys, and the region and the reason, which a gap has none of."""
+        """Return the keys as JSON, with the Region ID and the reason unless this is a gap."""
         if self.region_id is None:
             return self.keys.as_json()
         return {"region_id": self.region_id, **self.keys.as_json(), "reason": self.reason}
 
 
 class ClusterRow(Struct, frozen=True):
-    """A region of several stores: the id of the one it is read from, and why.
+    """A Region of a multi-store plan, with the ID of the store it is read from and the reason.
 
-    `lacking` says which voters are missing for a majority, `refusal` of which kind of error it is
-    that the region is not read, and why.
+    `lacking` describes the voters that are missing for a quorum. `refusal` is the (error kind,
+    message) if the Region cannot be read.
     """
 
     region: Region
@@ -70,7 +70,7 @@ class ClusterRow(Struct, frozen=True):
 
 
 def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
-    """Gaps by raw user keys; CorruptionError for bounds that are not those of the mode."""
+    """Convert gaps to raw user keys; raise CorruptionError if a bound is invalid for the mode."""
     return [
         KeyRangeCell(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw))
         for gap in gaps
@@ -80,17 +80,17 @@ def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
 def print_plan(
     page: Page, plan: Plan, is_raw: bool, chosen: dict[int, tuple[int, str]] | None = None
 ) -> None:
-    """Print a plan: its ranges, totals, the regions it leaves out, and its gaps.
+    """Print a plan's ranges, totals, skipped Regions and gaps.
 
-    `chosen` are the ids of the stores that regions are read from, and why, by region.
+    `chosen` maps each Region ID to the ID of the store it is read from and the reason.
     """
     columns: list[TextColumn] = []
-    for first in range(0, len(plan.ranges), _PORTION):
-        portion = plan.ranges[first : first + _PORTION]
-        columns = _plan_columns(page, portion, chosen, columns)
+    for first in range(0, len(plan.ranges), _BATCH_ROWS):
+        batch = plan.ranges[first : first + _BATCH_ROWS]
+        columns = _plan_columns(page, batch, chosen, columns)
         notes: list[str] = []
         if chosen is not None and page.width < _WIDE:
-            notes = [chosen.get(entry.region.id, ("", ""))[1] for entry in portion]
+            notes = [chosen.get(entry.region.id, ("", ""))[1] for entry in batch]
         print_columns(page, columns, notes, has_head=first == 0)
     page.line(_totals(plan))
     _print_skipped(page, plan.skipped)
@@ -103,7 +103,7 @@ def _plan_columns(
     chosen: dict[int, tuple[int, str]] | None,
     above: Sequence[TextColumn],
 ) -> list[TextColumn]:
-    """The columns of some ranges of a plan, as wide as those `above` at least."""
+    """Return the table columns for a batch of ranges, at least as wide as those in `above`."""
     least = {column.name: column.width for column in above}
 
     def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
@@ -114,18 +114,18 @@ def _plan_columns(
         column("region", [str(region.id) for region in regions]),
         column("epoch", [str(region.epoch.version) for region in regions]),
     ]
-    behind = [
+    after = [
         column("size", [_size(region.approximate_size) for region in regions]),
         column("keys", [_count(region.approximate_keys) for region in regions]),
     ]
     if chosen is not None:
-        told = [chosen.get(region.id, ("", "")) for region in regions]
-        behind.append(column("store", [str(store_id) for store_id, _ in told]))
+        selections = [chosen.get(region.id, ("", "")) for region in regions]
+        after.append(column("store", [str(store_id) for store_id, _ in selections]))
         if page.width >= _WIDE:
-            behind.append(column("why", [why for _, why in told], is_left=True))
+            after.append(column("why", [why for _, why in selections], is_left=True))
     keys = [KeyRangeCell(start_key, end_key) for _, start_key, end_key in with_raw_keys(ranges)]
-    width = key_width(page, [*before, *behind])
-    return [*before, *key_columns(keys, width, least), *behind]
+    width = key_width(page, [*before, *after])
+    return [*before, *key_columns(keys, width, least), *after]
 
 
 def print_cluster(
@@ -136,15 +136,15 @@ def print_cluster(
     *,
     is_raw: bool,
 ) -> None:
-    """Print the regions of several stores, why one is not read below it, and what has none.
+    """Print the Regions of several stores, the reason for each refused Region, and the gaps.
 
-    Keys are given as they are encoded, and shown as they are where they decode to none.
+    Keys are passed encoded. They are shown decoded, or unchanged if they cannot be decoded.
     """
     columns: list[TextColumn] = []
-    for first in range(0, len(rows), _PORTION):
-        portion = rows[first : first + _PORTION]
-        columns = _cluster_columns(page, portion, columns, is_raw)
-        notes = [_cluster_note(page, row) for row in portion]
+    for first in range(0, len(rows), _BATCH_ROWS):
+        batch = rows[first : first + _BATCH_ROWS]
+        columns = _cluster_columns(page, batch, columns, is_raw)
+        notes = [_cluster_note(page, row) for row in batch]
         print_columns(page, columns, notes, has_head=first == 0)
     refused = sum(row.refusal is not None for row in rows)
     minority = sum(bool(row.lacking) for row in rows)
@@ -176,20 +176,20 @@ def _cluster_columns(
         column("region", [str(row.region.id) for row in rows]),
         column("epoch", [f"{epoch.conf_ver}:{epoch.version}" for epoch in epochs]),
     ]
-    behind = [
+    after = [
         column("store", [_text(row.store_id) for row in rows]),
         column("majority", ["no" if row.lacking else "yes" for row in rows], is_left=True),
     ]
     if page.width >= _WIDE:
-        behind.append(column("why", [row.why for row in rows], is_left=True))
+        after.append(column("why", [row.why for row in rows], is_left=True))
     keys = [
         KeyRangeCell(
             _shown_key(row.region.start_key, is_raw), _shown_key(row.region.end_key, is_raw)
         )
         for row in rows
     ]
-    width = key_width(page, [*before, *behind])
-    return [*before, *key_columns(keys, width, least), *behind]
+    width = key_width(page, [*before, *after])
+    return [*before, *key_columns(keys, width, least), *after]
 
 
 def _text(number: int | None) -> str:
@@ -201,9 +201,10 @@ def print_replica_statuses(
     replica_statuses: Sequence[ReplicaStatus],
     stores: Sequence[tuple[int, bool]] | None = None,
 ) -> None:
-    """Print where each region's replica stands, what is wrong with one below it.
+    """Print each replica's Raft state, with any problem on the line below it.
 
-    Of several stores, `stores` has the id of each replica's, and whether the region is read there.
+    For several stores, `stores` holds each replica's store ID and whether it is the selected
+    replica.
     """
     if not replica_statuses:
         return
@@ -217,10 +218,10 @@ def print_replica_statuses(
         ("applied", lambda each: each.applied),
         ("commit", lambda each: each.commit),
         ("last", lambda each: each.last_index),
-        ("of term", lambda each: each.last_term),
+        ("last term", lambda each: each.last_term),
         ("term", lambda each: each.term),
         ("to apply", lambda each: format_size(each.size)),
-        ("above", lambda each: each.above),
+        ("unapplied", lambda each: each.above),
     ]
     columns = [TextColumn("region", [str(each.region_id) for each in replica_statuses])]
     if stores is not None:
@@ -228,30 +229,32 @@ def print_replica_statuses(
         chosen = ["chosen" if is_chosen else "" for _, is_chosen in stores]
         columns.append(TextColumn("read", chosen, is_left=True))
     columns += (
-        TextColumn(name, list(map(of, replica_statuses)), is_left=True) for name, of in words
+        TextColumn(name, list(map(get_value, replica_statuses)), is_left=True)
+        for name, get_value in words
     )
     columns += (
-        TextColumn(name, [str(of(each)) for each in replica_statuses]) for name, of in numbers
+        TextColumn(name, [str(get_value(each)) for each in replica_statuses])
+        for name, get_value in numbers
     )
     print_columns(page, columns, [each.trouble for each in replica_statuses])
     page.line(replicas_in_short(replica_statuses))
 
 
 def replicas_in_short(replica_statuses: Sequence[ReplicaStatus]) -> str:
-    """One line on what of the raft log was applied."""
+    """Return a one-line summary of the applied Raft log entries and the replicas' completeness."""
     entries = sum(each.entries for each in replica_statuses)
     above = sum(each.above for each in replica_statuses)
     size = format_size(sum(each.size for each in replica_statuses))
     found = Counter(each.completeness.value for each in replica_statuses if not each.is_gone)
     return (
-        f"raft log: {format_count(entries, 'entry', 'entries')} applied ({size}), {above:,} lie "
-        f"above; replicas: "
+        f"raft log: {format_count(entries, 'entry', 'entries')} applied ({size}), {above:,} not "
+        "applied; replicas: "
         + ", ".join(f"{found[each.value]:,} {each.value}" for each in Completeness)
     )
 
 
 def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> None:
-    """Print what is wrong in a region map, the reason below each; nothing if nothing is."""
+    """Print a table of a Region map's problems and their reasons, if there are any."""
     if not problems:
         return
     before = [
@@ -269,7 +272,7 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
 
 
 def _shown_key(encoded_key: bytes, is_raw: bool) -> bytes:
-    """The raw key, or the bytes as they are where they decode to none."""
+    """Return the raw key, or the encoded bytes if they cannot be decoded."""
     try:
         return to_raw_key(encoded_key, is_raw)
     except CorruptionError:
@@ -277,7 +280,7 @@ def _shown_key(encoded_key: bytes, is_raw: bool) -> bytes:
 
 
 def _print_skipped(page: Page, skipped: Sequence[Skipped]) -> None:
-    """Print the regions that are left out, grouped by reason; nothing if there are none."""
+    """Print the skipped Regions grouped by reason, if there are any."""
     if not skipped:
         return
     by_reason: dict[str, list[int]] = {}
@@ -291,7 +294,7 @@ def _print_skipped(page: Page, skipped: Sequence[Skipped]) -> None:
 
 
 def _print_gaps(page: Page, gaps: Sequence[KeyRangeCell]) -> None:
-    """Print the raw keys that no region covers; nothing if there are none."""
+    """Print the key ranges that no Region covers, if there are any."""
     if not gaps:
         return
     page.line(f"gaps: {format_count(len(gaps), 'range')} of keys that no region covers")

@@ -1,4 +1,4 @@
-"""Prunes for people and as JSON."""
+"""Format the plan and result of `bkctl prune` as text and as JSON."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RUNS = (DirectoryKind.LEFTOVER, DirectoryKind.HALF_DELETED)
 def prune_document(
     plan: PrunePlan, policy: RetentionPolicy, leftovers_after: int, removed: Collection[str] | None
 ) -> dict[str, object]:
-    """The JSON document of a prune; `removed` are the names that are gone, None in a dry run."""
+    """Return a prune's JSON document; `removed` holds the deleted names, or None in a dry run."""
     return {
         **removal_document(plan, removed),
         "policy": {**asdict(policy), "leftovers_after": leftovers_after},
@@ -30,7 +30,7 @@ def prune_document(
 
 
 def removal_document(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, object]:
-    """What becomes of backups and leftovers; `removed` as for `prune_document`."""
+    """Return the action for each backup and leftover as JSON; `removed` is None in a dry run."""
     return {
         "storage": plan.url,
         "dry_run": removed is None,
@@ -75,7 +75,7 @@ def _freed(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, int]:
 
 
 def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
-    """Print what is to become of every folder, and why."""
+    """Print whether each directory will be kept or removed, and why."""
     if not plan.decisions:
         page.line(f"{plan.url}: no backups")
         return
@@ -89,7 +89,7 @@ def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
             why = redaction.text("; ".join(decision.reasons))
             if decision.other_files:
                 others = format_count(decision.other_files, "other file")
-                why += f"; its directory stays for {others}"
+                why += f"; the directory is kept because it contains {others}"
             if len(line) + 2 + len(why) <= page.width:
                 page.line(f"{line}  {why}")
             else:
@@ -100,13 +100,13 @@ def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
 
 
 def print_outcome(page: Page, plan: PrunePlan, removed: Collection[str]) -> None:
-    """Print what was removed."""
+    """Print the number and size of the backups and objects that were removed."""
     if plan.decisions:
         page.line(_totals(plan, removed))
 
 
 def warnings(plan: PrunePlan) -> Iterator[str]:
-    """What somebody should look at."""
+    """Yield a prune plan's warnings, including one for each corrupt backup that is kept."""
     yield from plan.warnings
     yield from (decision.warning for decision in plan.decisions if decision.warning)
     for decision in plan.of(DirectoryKind.DAMAGED):
@@ -121,7 +121,7 @@ def _sections(plan: PrunePlan) -> Iterator[tuple[str, list[Decision]]]:
         groups.setdefault(RetentionGroup.of(decision.backup), []).append(decision)
     for group, decisions in groups.items():
         yield _title(group), decisions
-    for title, kinds in (("unfinished", _RUNS), ("not of bkctl", (DirectoryKind.OTHER,))):
+    for title, kinds in (("unfinished", _RUNS), ("not created by bkctl", (DirectoryKind.OTHER,))):
         if found := list(plan.of(*kinds)):
             yield title, found
 

@@ -1,4 +1,4 @@
-"""The lines that the summaries of all runs have in common."""
+"""Print the summary lines that the backup, merge and seal commands share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bkctl.ui.terminal.output import Page
 
 
 def print_outcome(page: Page, report: Report) -> None:
-    """What became of the backup, and where it is."""
+    """Print a backup's name, whether it was finalized, and its storage URL."""
     state = "published" if report.is_published else "nothing is published"
     if report.status != "ok":
         state = f"{report.status}, {state}"
@@ -17,7 +17,7 @@ def print_outcome(page: Page, report: Report) -> None:
 
 
 def print_figures(page: Page, report: Report) -> None:
-    """How much it holds, in what files, and how fast that went."""
+    """Print a backup's key count, size, duration, throughput, files and checksum."""
     rate = report.total_bytes / report.seconds if report.seconds else 0.0
     page.line(
         f"  data    {format_count(report.total_kvs, 'key')}, {format_size(report.total_bytes)} in "

@@ -1,7 +1,7 @@
-"""Tables laid out for people, in columns; those of keys in two lines.
+"""Lay out text tables in columns, showing each key on two lines (readable and hexadecimal).
 
-Laid out here rather than by a general table: a plan of a large store has tens of thousands of
-rows, which those take minutes for.
+A general table library is not used, because it takes minutes for the tens of thousands of rows in a
+large store's plan.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _NO_WIDTHS: Mapping[str, int] = {}
 
 
 class KeyRangeCell(Struct, frozen=True):
-    """Keys [start, end); an empty start is the first key, an empty end infinity."""
+    """The key range [start, end); an empty start or end key means that side is unbounded."""
 
     start_key: bytes
     end_key: bytes
 
     def as_json(self) -> dict[str, object]:
-        """Both keys as upper-case hexadecimal."""
+        """Return both keys as a JSON object, in upper-case hexadecimal."""
         return {
             "start_key": self.start_key.hex().upper(),
             "end_key": self.end_key.hex().upper(),
@@ -35,7 +35,9 @@ class KeyRangeCell(Struct, frozen=True):
 
 
 class TextColumn:
-    """A column of a table: a line a row, and for keys a second, dim one; `least` wide or wider."""
+    """A table column at least `least` wide, with one line per row and an
+    optional dim second one.
+    """
 
     def __init__(
         self,
@@ -51,16 +53,16 @@ class TextColumn:
         self._justify = str.ljust if is_left else str.rjust
 
     def head(self) -> str:
-        """The name, padded."""
+        """Return the column's name, padded to its width."""
         return self._justify(self.name, self.width)
 
     def lines(self) -> Iterable[str]:
-        """The rows' lines, padded."""
+        """Return each row's first line, padded to the column's width."""
         justify, width = self._justify, self.width
         return [justify(line, width) for line in self._lines]
 
     def lines_below(self) -> Iterable[str]:
-        """The rows' second lines, padded; spaces where there are none."""
+        """Return each row's second line, padded; only spaces if the column has none."""
         if self._below is None:
             return repeat(" " * self.width, len(self._lines))
         justify, width = self._justify, self.width
@@ -70,7 +72,7 @@ class TextColumn:
 def print_columns(
     page: Page, columns: list[TextColumn], notes: Sequence[str] = (), *, has_head: bool = True
 ) -> None:
-    """Print rows, below each its note, if it has one; a head before them unless it is there."""
+    """Print a table with each row's note below it, and with a header if `has_head` is true."""
     wide = sum(column.width + len(_SPACE) for column in columns) - len(_SPACE)
     space = _SPACE if wide <= page.width else " "
     if has_head:
@@ -86,7 +88,7 @@ def print_columns(
 
 
 def key_width(page: Page, others: Sequence[TextColumn]) -> int:
-    """How wide each of two key columns may be beside the others."""
+    """Return the width available to each of two key columns next to the `others`."""
     taken = sum(column.width + len(_SPACE) for column in others)
     return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
 
@@ -94,8 +96,8 @@ def key_width(page: Page, others: Sequence[TextColumn]) -> int:
 def key_columns(
     keys: Sequence[KeyRangeCell], width: int, least: Mapping[str, int] = _NO_WIDTHS
 ) -> list[TextColumn]:
-    """Two columns for the start and end of each range, each at most `width` wide."""
-    # Most keys stand twice: where one range ends and the next begins.
+    """Return two columns with the start and end key of each range, each at most `width` wide."""
+    # Most keys occur twice, as the end of one range and the start of the next.
     known: dict[bytes, tuple[str, str]] = {}
     starts, ends = [entry.start_key for entry in keys], [entry.end_key for entry in keys]
     return [
@@ -112,7 +114,7 @@ def _key_column(
     known: dict[bytes, tuple[str, str]],
     least: Mapping[str, int],
 ) -> TextColumn:
-    """Keys in two lines: readable, and in hexadecimal; each at most `width` columns wide."""
+    """Return a column that shows each key readably and in hexadecimal, at most `width` wide."""
     lines, below = [], []
     for raw_key in raw_keys:
         both = known.get(raw_key)

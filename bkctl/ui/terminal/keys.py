@@ -1,10 +1,10 @@
-"""Keys for people: TiDB's row and index keys by name, others as escaped text.
+"""Format keys readably: TiDB row and index keys by table and handle, others as escaped text.
 
     row     t | table id (8) | _r | handle (8)           t100_r500
     index   t | table id (8) | _i | index id (8) | …     t100_i2_0380…
 
 Numbers are big-endian with the sign bit inverted, so that they sort as bytes. Source: TiDB's
-tablecodec. Once the names of tables are known, they stand for numbers:
+tablecodec. If table names are known, they replace the IDs:
 
     shop.orders_r500        shop.orders/p2023_r500        shop.orders:by_day_0380…
 """
@@ -22,17 +22,17 @@ from bkctl.ui.terminal.printable import printable
 _NUMBER_SIZE = 8
 _SIGN_BIT = 1 << 63
 _TABLE_SIZE = 1 + _NUMBER_SIZE
-# Ids are handed out one by one; a larger one is text that happens to begin with a t.
+# Table IDs are allocated sequentially, so a larger value is text that happens to start with t.
 _MAX_TABLE_ID = 1 << 48
 _MARKS = {b"_r": "r", b"_i": "i"}
-# Where files of tables end: see `bkctl.tidb.tablecodec`.
-_BEHIND_ROWS = b"\xff" * 9
+# The suffix of the end key of a table's files; see `bkctl.tidb.tablecodec`.
+_END_SUFFIX = b"\xff" * 9
 _ELLIPSIS = "…"
 _HEX_OF_TABLES = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")
 
 
 def describe_key(raw_key: bytes, when_empty: str = "") -> str:
-    """A raw user key in its most readable form; `when_empty` stands for a missing bound."""
+    """Format a raw user key readably, or return `when_empty` for an empty (unbounded) key."""
     if not raw_key:
         return when_empty
     if redaction.is_on():
@@ -41,7 +41,7 @@ def describe_key(raw_key: bytes, when_empty: str = "") -> str:
 
 
 def with_names(text: str) -> str:
-    """A message with the names of tables behind the keys of theirs in it, if they are known."""
+    """Add the table's name after each hexadecimal TiDB key in a message, if the name is known."""
 
     def named(found: re.Match[str]) -> str:
         digits = found[0].rstrip(_ELLIPSIS)
@@ -56,17 +56,19 @@ def with_names(text: str) -> str:
 
 
 def escape_key(raw_key: bytes) -> str:
-    """A key as printable ASCII: other bytes as \\n, \\r, \\t or \\xNN, a backslash as two.
+    """Return a key as printable ASCII, with \\n, \\r, \\t and \\xNN escapes and backslashes
+    doubled.
 
-    `--key-format escaped` reads it back.
+    `--key-format escaped` parses this form.
     """
     return escaped(raw_key)
 
 
 def shorten_middle(text: str, width: int) -> str:
-    """The text in at most `width` columns, its two ends being kept; 0 or less is no limit.
+    """Shorten text to `width` characters by eliding its middle; 0 or less means no limit.
 
-    Neighbouring keys differ near their ends and share their beginnings; both tell them apart.
+    Both ends are kept, because a key's start shows its table and its end distinguishes it from its
+    neighbours.
     """
     if width <= 0 or len(text) <= width:
         return text
@@ -76,7 +78,7 @@ def shorten_middle(text: str, width: int) -> str:
 
 
 def _tidb_key(raw_key: bytes) -> str | None:
-    """`t100`, `t100_r500`, `t100_i2_…`; None for a key that is none of TiDB's."""
+    """Format a TiDB key as `t100`, `t100_r500` or `t100_i2_…`; return None for other keys."""
     if len(raw_key) < _TABLE_SIZE or not raw_key.startswith(b"t"):
         return None
     table_id = _number(raw_key[1:_TABLE_SIZE])
@@ -91,7 +93,7 @@ def _tidb_key(raw_key: bytes) -> str | None:
         return None
     name = f"{table}_{mark}"
     rest = rest[2:]
-    if rest == _BEHIND_ROWS:
+    if rest == _END_SUFFIX:
         return f"{name}_end"
     if len(rest) < _NUMBER_SIZE or (mark == "r" and len(rest) > _NUMBER_SIZE + 1):
         # A table's first key, or a row whose handle is not a number but encoded columns.
@@ -100,7 +102,7 @@ def _tidb_key(raw_key: bytes) -> str | None:
     index = naming.index_name(table_id, number) if mark == "i" else None
     name = f"{name}{number}" if index is None else f"{table}:{printable(index)}"
     tail = rest[_NUMBER_SIZE:]
-    if tail == _BEHIND_ROWS:
+    if tail == _END_SUFFIX:
         return f"{name}_end"
     return f"{name}_{tail.hex().upper()}" if tail else name
 

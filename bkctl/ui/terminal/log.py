@@ -1,12 +1,13 @@
-"""What the program says on stderr beside progress: lines for people, or JSON for machines.
+"""Write log messages to stderr, as text or as JSON.
 
     text    bkctl: warning: the region map leaves 2 gaps that no region covers
     json    {"time": "2026-11-23T01:15:00.123Z", "level": "warning", "event": "gaps",
              "message": "the region map leaves 2 gaps that no region covers", "gaps": 2}
 
-One JSON object a line: `time` (RFC 3339, UTC), `level` (info, warning or error), `event` (a word to
-look for), `message`, and the event's own fields. A stderr that is closed or full is no error.
-With `keep_in`, every line goes to a file, too, behind its time where it has none:
+The JSON format has one object per line, with `time` (RFC 3339, UTC), `level` (info, warning or
+error), `event` (a stable name to search for), `message` and the event's own fields. A closed or
+full stderr is ignored. After `keep_in`, every line is also appended to a log file, with the time
+added to text lines:
 
     2026-11-23T01:15:00.123Z bkctl: warning: the region map leaves 2 gaps that no region covers
 """
@@ -26,7 +27,7 @@ from bkctl.ui.terminal import quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
 
-_BEGINNINGS = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: "}
+_PREFIXES = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: "}
 
 
 class LogFormat(str, Enum):
@@ -37,7 +38,7 @@ class LogFormat(str, Enum):
 
 
 class _CurrentLog:
-    """What is in force in this process; `file` is the file's descriptor."""
+    """The log settings of this process; `file` is the log file's descriptor."""
 
     format = LogFormat.TEXT
     file: int | None = None
@@ -45,14 +46,14 @@ class _CurrentLog:
 
 
 def use(log_format: LogFormat) -> None:
-    """Write lines in this format from here on."""
+    """Set the format of all later log lines."""
     _CurrentLog.format = log_format
 
 
 def keep_in(path: Path | None) -> None:
-    """Add all lines to this file from here on, which is made for its user alone; None ends that.
+    """Append all later log lines to the file at `path`, or stop doing so if it is None.
 
-    Raises UsageError if it cannot be written.
+    A new file is accessible only to its owner. Raises UsageError if it cannot be opened.
     """
     if _CurrentLog.file is not None:
         os.close(_CurrentLog.file)
@@ -67,15 +68,15 @@ def keep_in(path: Path | None) -> None:
 
 
 def is_kept() -> bool:
-    """Whether lines go to a file, too."""
+    """Return whether log lines are also written to a log file."""
     return _CurrentLog.file is not None
 
 
 def record(line: str) -> None:
-    """Add to the file, if there is one, a line that stderr gets from elsewhere."""
+    """Append a line to the log file, if there is one, without writing it to stderr."""
     if _CurrentLog.file is None:
         return
-    # In one piece: several runs may write to one file.
+    # Use a single write, because several runs may share the file.
     content = (line if is_json() else f"{_now()} {line}") + "\n"
     try:
         os.write(_CurrentLog.file, content.encode(errors="backslashreplace"))
@@ -86,55 +87,55 @@ def record(line: str) -> None:
 
 
 def is_json() -> bool:
-    """Whether lines are JSON."""
+    """Return whether the log format is JSON."""
     return _CurrentLog.format is LogFormat.JSON
 
 
 def info(event: str, message: str, **fields: object) -> None:
-    """Say what the user may want to know."""
-    _say("info", event, message, fields)
+    """Log an informational message."""
+    _emit("info", event, message, fields)
 
 
 def warning(event: str, message: str, **fields: object) -> None:
-    """Say what somebody should look at."""
-    _say("warning", event, message, fields)
+    """Log a warning."""
+    _emit("warning", event, message, fields)
 
 
 def error(event: str, message: str, **fields: object) -> None:
-    """Say what went wrong."""
-    _say("error", event, message, fields)
+    """Log an error."""
+    _emit("error", event, message, fields)
 
 
 def detail(event: str, message: str, level: str = "info", /, **fields: object) -> None:
-    """Say in JSON what people see elsewhere: on the progress display, or on stdout."""
+    """Log an event only in JSON format; in text format it appears as progress or on stdout."""
     if is_json():
-        _say(level, event, message, fields)
+        _emit(level, event, message, fields)
 
 
 def one_line(text: str) -> str:
-    """The text on one line."""
+    """Join the lines of `text` with spaces."""
     return " ".join(text.splitlines())
 
 
-def _say(level: str, event: str, message: str, fields: dict[str, object]) -> None:
+def _emit(level: str, event: str, message: str, fields: dict[str, object]) -> None:
     message = redaction.text(_with_names(one_line(message)))
-    line = _BEGINNINGS[level] + printable(message)
+    line = _PREFIXES[level] + printable(message)
     if is_json():
         head = {"time": _now(), "level": level, "event": event, "message": message}
         line = json.dumps(head | redaction.document(fields))
     record(line)
     if level != "error" and quiet.hold(line + "\n"):
         return
-    # A broken pipe or full disk, a closed stream, none at all, or one that a signal's handler met
-    # in the middle of a write.
+    # Ignore a broken pipe, a full disk, a closed or missing stream, and a reentrant write from a
+    # signal handler.
     with contextlib.suppress(OSError, ValueError, AttributeError, RuntimeError):
-        # In one piece, so that lines of several writers do not mix.
+        # Use a single write, so that lines from several writers do not interleave.
         sys.stderr.write(line + "\n")
         sys.stderr.flush()
 
 
 def _with_names(message: str) -> str:
-    """The message with the names of tables behind their keys, once a command knows them."""
+    """Add table names after the keys in a message, if the command has loaded the names."""
     if not naming.is_known():
         return message
     from bkctl.ui.terminal.keys import with_names

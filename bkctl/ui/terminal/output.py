@@ -1,4 +1,4 @@
-"""Where results go: stdout, as one JSON document, as CSV, or as text for people."""
+"""Write command results to stdout as JSON, CSV or human-readable text."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from msgspec import Struct
 from bkctl.ui.terminal import quiet, redaction
 from bkctl.ui.terminal.printable import printable
 
-# Wider than any line: nothing is cut where no screen asks for it.
+# Wider than any line, so that output to a file or pipe is never truncated.
 UNLIMITED_WIDTH = 1 << 30
 _MAX_UNUSED = 16
 _MOST_IN_FLOAT = 1 << 53
@@ -25,9 +25,10 @@ _quoted = json.encoder.encode_basestring_ascii
 
 
 def exact(value: object) -> object:
-    """The document, in which large numbers are there as text, too: `end_ts` also as `end_ts_text`.
+    """Return a copy of a document with a `_text` string field for each integer field above 2^53.
 
-    What reads JSON with floats, as jq 1.6 does, rounds timestamps.
+    For example, `end_ts` is repeated as `end_ts_text`, because tools that parse JSON numbers as
+    floats, such as jq 1.6, round timestamps.
     """
     if isinstance(value, dict):
         found: dict[str, object] = {}
@@ -43,7 +44,7 @@ def exact(value: object) -> object:
 
 def print_json(document: object) -> None:
     """Print exactly one JSON document on stdout."""
-    # Piece by piece: it may be as large as a repository has backups, or a backup ranges.
+    # Write in chunks, because the document grows with the number of backups or ranges.
     pieces = json.JSONEncoder(indent=2).iterencode(redaction.document(exact(document)))
     while batch := "".join(itertools.islice(pieces, _PIECES)):
         sys.stdout.write(batch)
@@ -51,13 +52,15 @@ def print_json(document: object) -> None:
 
 
 class OutputRows(Struct, frozen=True):
-    """Objects for JSON that all have the same names, `columns`; each row has their values."""
+    """A sequence of JSON objects that share the field names `columns`; each row
+    holds the values.
+    """
 
     columns: Sequence[str]
     rows: Iterable[Sequence[object]]
 
     def lines(self) -> Iterator[str]:
-        """Each as JSON on one line."""
+        """Yield each row as a JSON object on one line."""
         members = ", ".join(f"{_quoted(name).replace('%', '%%')}: %s" for name in self.columns)
         line = f"{{{members}}}"
         for row in redaction.rows(self.columns, self.rows):
@@ -74,12 +77,12 @@ class OutputRows(Struct, frozen=True):
 
 
 def _encoded(value: object) -> str:
-    # Of most rows that are many, some values are none.
+    # None is common in large outputs, so avoid the cost of json.dumps for it.
     return "null" if value is None else json.dumps(value)
 
 
 def print_json_lists(lists: Iterable[tuple[str, OutputRows]]) -> None:
-    """Print one JSON object of lists on stdout, an entry a line, each as it comes."""
+    """Stream one JSON object of named lists to stdout, with one list entry per line."""
     write = sys.stdout.write
     write("{")
     separator = ""
@@ -105,9 +108,9 @@ def print_csv(header: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 class Page(Struct, frozen=True):
-    """Text for people on stdout: `width` columns, in bold and dim type where `is_styled`.
+    """A writer of text on stdout, `width` columns wide, with bold and dim type if `is_styled`.
 
-    Lines are printable, whatever they are made of: styles are only those that the page gave.
+    Control characters are escaped, except for the styles that `bold` and `dim` added.
     """
 
     width: int
@@ -116,9 +119,9 @@ class Page(Struct, frozen=True):
 
     @classmethod
     def of_stdout(cls) -> Page:
-        """As wide as the terminal (or $COLUMNS); unlimited and plain for files and pipes.
+        """Return a page as wide as the terminal or $COLUMNS; unlimited and unstyled for pipes.
 
-        What the encoding of stdout lacks is replaced from here on, not an error.
+        This also makes stdout replace characters that it cannot encode instead of raising an error.
         """
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(errors="replace")
@@ -130,7 +133,7 @@ class Page(Struct, frozen=True):
         )
 
     def line(self, text: str) -> None:
-        """Print one line; a terminal wraps it where it must."""
+        """Print one line, redacted and escaped, leaving any wrapping to the terminal."""
         if not self._styled:
             self._write(_shown(text))
             return
@@ -153,11 +156,11 @@ class Page(Struct, frozen=True):
             sys.stdout.write(line)
 
     def bold(self, text: str) -> str:
-        """The text in bold type, for a line to come soon."""
+        """Return the text in bold type, for use in one of the next calls to `line`."""
         return self._style("\x1b[1m", text)
 
     def dim(self, text: str) -> str:
-        """The text in dim type, for a line to come soon."""
+        """Return the text in dim type, for use in one of the next calls to `line`."""
         return self._style("\x1b[2m", text)
 
     def _style(self, begin: str, text: str) -> str:

@@ -1,9 +1,9 @@
-"""Text as it may go to a terminal: whatever names, keys and messages hold, a line is a line.
+"""Escape unprintable characters, so that names, keys and messages are safe on a terminal.
 
-What is not printable would move the cursor, colour or rewrite what others said, or turn it round:
-C0 and C1 controls, DEL, bidirectional controls and other invisible ones, separators of lines,
-spaces that are no space, and lone surrogates. It is written as Python would, a byte of a file's
-name that is no UTF-8 as that byte:
+Such characters could move the cursor, or recolour, overwrite or reverse other output. They are the
+C0 and C1 controls, DEL, bidirectional and other invisible controls, line separators, non-ASCII
+spaces and lone surrogates. Each is written as a Python escape, and a file name byte that is not
+valid UTF-8 is written as that byte:
 
     \\n   \\x1b   \\u202e   \\U000e0001   \\xff
 """
@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import re
 
-# What Python has in a text for a byte of a file's name that is no UTF-8.
+# The surrogates with which Python represents file name bytes that are not valid UTF-8.
 _BYTES = range(0xDC80, 0xDD00)
 _UNDECODED = 0xDC00
 _NOT_ASCII = re.compile(r"[^ -~]")
 
 
 def printable(text: str) -> str:
-    """The text with all that is not printable escaped; twice is as once."""
+    """Return the text with unprintable characters escaped. Applying it twice changes nothing."""
     return text if text.isprintable() else _NOT_ASCII.sub(_escaped, text)
 
 

@@ -1,9 +1,9 @@
-"""What `--redact` takes out of all that people and logs get: keys, and names of tables.
+"""Remove keys and table names from output and logs for `--redact`.
 
-Both are data of users. Each is shown as `?`, as TiDB does with `redact-info-log`. Messages come
-from everywhere, from other machines and from reports of earlier runs, too; so they are looked
-through where they are shown. In them a key is upper-case hexadecimal; one of decimal digits
-alone is told from a number by the words before it. What is stored stays exact.
+Both are user data, and each is shown as `?`, as TiDB does with `redact-info-log`. Messages can come
+from other machines and from the reports of earlier runs, so they are redacted by pattern when they
+are displayed. Keys in messages are upper-case hexadecimal; a key with only decimal digits is
+distinguished from a number by the surrounding words. Stored data is never redacted.
 """
 
 from __future__ import annotations
@@ -17,22 +17,24 @@ _T = TypeVar("_T")
 
 MARK = "?"
 _USER_FIELDS = frozenset({"start_key", "end_key", "key", "primary", "tables", "databases"})
-# These have no keys in them, but may look like one.
+# These fields contain no keys, but their values may look like one.
 _PLAIN_FIELDS = frozenset({"name", "base", "storage", "host"})
 
 _HEX = r"\b(?:[0-9A-F]{2})+\b…?"
 _QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
-# Each with the words that stay, and what becomes a mark behind them; one after the other.
+# Reports of earlier releases say "is no X" where current messages say "is not a X".
+_IS_NOT = r"(?= is not? )"
+# The patterns are applied in order. Group 1 is kept, and the rest of the match becomes the mark.
 _USER_DATA = (
     rf"(\[){_HEX}(?=, (?:{_HEX})?\))",
     rf"(\[\??, ){_HEX}(?=\))",
     rf"""((?:key|keys|primary|value of|order at|near)"?[ :=]+"?){_HEX}""",
     rf"(keys \? to ){_HEX}",
-    rf"(){_HEX}(?= is no )",
-    # Whatever has a letter, or more digits than any number.
+    rf"(){_HEX}{_IS_NOT}",
+    # Any hexadecimal string that contains a letter, or has more digits than a 64-bit number.
     rf"()(?<![\w.-])(?=[0-9]*[A-F]|[0-9]{{21}}){_HEX}(?![\w-])",
     rf"()\bb{_QUOTED}",
-    rf"(-key: )(?:{_QUOTED}|\S+)(?= is no )",
+    rf"(-key: )(?:{_QUOTED}|\S+){_IS_NOT}",
     rf"(take one of them, ){_QUOTED}",
     rf"(--filter ){_QUOTED}(?:: {_QUOTED})?",
     r"(--filter ).+?(?=: no table fits)",
@@ -44,23 +46,23 @@ _USER_DATA = (
 
 
 class _Current:
-    """Whether users' data is hidden in this process."""
+    """The redaction setting of this process."""
 
     is_on = False
 
 
 def use(wanted: bool) -> None:
-    """Hide users' data from here on, or show it."""
+    """Turn redaction on or off for all later output."""
     _Current.is_on = wanted
 
 
 def is_on() -> bool:
-    """Whether users' data is hidden."""
+    """Return whether redaction is on."""
     return _Current.is_on
 
 
 def text(message: str) -> str:
-    """A message without users' data, if that is hidden."""
+    """Return the message with keys and table names replaced by `?`, if redaction is on."""
     if _Current.is_on:
         for pattern in _patterns():
             message = pattern.sub(_marked, message)
@@ -68,22 +70,22 @@ def text(message: str) -> str:
 
 
 def key_in_hex(raw_key: bytes) -> str:
-    """A key in upper-case hexadecimal, or the mark; an empty one, which is no data, is empty."""
+    """Return a key in upper-case hexadecimal, or `?` if redaction is on and it is not empty."""
     return MARK if _Current.is_on and raw_key else raw_key.hex().upper()
 
 
 def names(listed: Sequence[str]) -> Sequence[str]:
-    """Names of tables, or as many marks."""
+    """Return the table names, or a `?` for each if redaction is on."""
     return [MARK] * len(listed) if _Current.is_on else listed
 
 
 def document(value: _T) -> _T:
-    """A JSON document without users' data, if that is hidden."""
+    """Return a JSON document with keys and table names replaced by `?`, if redaction is on."""
     return _hidden("", value) if _Current.is_on else value
 
 
 def rows(columns: Sequence[str], listed: Iterable[Sequence[_T]]) -> Iterable[Sequence[_T]]:
-    """Rows of columns of these names without users' data, if that is hidden."""
+    """Return rows with keys and table names replaced by `?`, if redaction is on."""
     return _hidden_rows(columns, listed) if _Current.is_on else listed
 
 
@@ -95,7 +97,7 @@ def _hidden_rows(
 
 
 def _hidden(name: str, value: Any) -> Any:
-    """What a field of this name may show of its value."""
+    """Return the redacted form of the value of the field `name`."""
     if isinstance(value, str):
         if name in _USER_FIELDS:
             return MARK if value else value

@@ -1,4 +1,4 @@
-"""Rows in columns, with what is to be said of a row below it."""
+"""Print small text tables in which each row can have notes below it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _LEFT = ("backup", "state", "kind", "br", "cf", "keys from", "keys to", "file", 
 
 
 class Row(Struct, frozen=True):
-    """A line of a table; `below` are further ones, dim and indented."""
+    """A table row; `below` holds the dim, indented lines that are printed under it."""
 
     cells: tuple[str, ...]
     below: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        # As wide as they are shown, or columns would not be straight.
+        # Escape the cells now, so that column widths match the printed text.
         structs.force_setattr(self, "cells", tuple(map(printable, self.cells)))
 
 

@@ -1,4 +1,4 @@
-"""The names of tables in what a command shows; each command begins without any."""
+"""Hold the table and index names that the current command uses when it displays keys."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ _known: TableNames | None = None
 
 
 def use(names: TableNames | None) -> None:
-    """Call tables and indexes by these names from now on, or by their numbers."""
+    """Display tables and indexes by these names from now on, or by their IDs if None."""
     global _known
     _known = names
 
 
 def is_known() -> bool:
-    """Whether any names are known."""
+    """Return whether table names have been loaded."""
     return _known is not None
 
 
 def table_name(table_id: int) -> str | None:
-    """What a table or partition is called, if that is known."""
+    """Return the name of a table or partition, or None if it is unknown."""
     return None if _known is None else _known.tables.get(table_id)
 
 
 def index_name(table_id: int, index_id: int) -> str | None:
-    """What an index is called, if that is known."""
+    """Return the name of an index, or None if it is unknown."""
     return None if _known is None else _known.indexes.get((table_id, index_id))
