@@ -32,7 +32,7 @@ def test_a_span_of_time(text, seconds):
     "text", ["", "90", "10M", "30m1h", "1h1h", "-1h", "1y", "h", "1h30", "1e3s"]
 )
 def test_what_is_no_span_is_told_how_to_write_one(text):
-    with pytest.raises(UsageError, match="is no span of time; write 30d, 36h, 90m or 1h30m"):
+    with pytest.raises(UsageError, match="is not a valid duration; write 30d, 36h, 90m or 1h30m"):
         parse_duration(text)
 
 

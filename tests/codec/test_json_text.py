@@ -99,7 +99,7 @@ def test_what_is_too_deep_or_too_long_is_refused(text: str) -> None:
 
 def test_a_document_has_as_many_values_as_it_may() -> None:
     assert loads(b"[1, 2, 3]", 3) == [1, 2, 3]
-    with pytest.raises(ValueError, match="4 values, more than the 3"):
+    with pytest.raises(ValueError, match="4 values, more than the limit of 3"):
         loads(b"[1, 2, 3, 4]", 3)
     with pytest.raises(ValueError, match="nested"):
         loads(b"[" * 90_000)

@@ -35,16 +35,16 @@ def test_order_is_kept_whatever_follows(one: bytes, other: bytes, suffix: bytes)
 @pytest.mark.parametrize(
     ("encoded", "reason"),
     [
-        ("", "no last group"),
-        ("0102030405060708FF", "no last group"),
-        ("01020304", "a cut group"),
-        ("0102030405060708FF0102", "a cut group"),
-        ("0000000000000000F6", "a bad marker"),
-        ("000000000000000000", "a bad marker"),
-        ("0102030000000001FA", "padding that is not zero"),
-        ("0000000000000001F7", "padding that is not zero"),
-        ("0102030000000000FA00", "bytes behind its end"),
-        ("0102030000000000FA0102030000000000FA", "bytes behind its end"),
+        ("", "the last group is missing"),
+        ("0102030405060708FF", "the last group is missing"),
+        ("01020304", "a group is truncated"),
+        ("0102030405060708FF0102", "a group is truncated"),
+        ("0000000000000000F6", "an invalid marker"),
+        ("000000000000000000", "an invalid marker"),
+        ("0102030000000001FA", "the padding is not zero"),
+        ("0000000000000001F7", "the padding is not zero"),
+        ("0102030000000000FA00", "bytes after the last group"),
+        ("0102030000000000FA0102030000000000FA", "bytes after the last group"),
     ],
 )
 def test_what_is_not_one_whole_encoding_is_refused(encoded: str, reason: str) -> None:

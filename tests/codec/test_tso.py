@@ -94,7 +94,9 @@ def test_now_is_the_clock() -> None:
 
 @pytest.mark.parametrize("text", ["2021-10-11T02:32:26", "2021-10-11 02:32:26.277", "2021-10-11"])
 def test_a_time_without_zone_is_refused_with_advice(text: str) -> None:
-    with pytest.raises(UsageError, match=r"2021-10-11T\d\d:\d\d:\d\dZ or with an offset"):
+    with pytest.raises(
+        UsageError, match=r"2021-10-11T\d\d:\d\d:\d\dZ for UTC, or replace Z with an offset"
+    ):
         parse_timestamp(text)
 
 

@@ -95,7 +95,7 @@ def test_what_is_opened_at_its_end_reads_as_ever(storage: Storage, size: int) ->
 
 def test_create_refuses_a_name_that_is_taken_and_keeps_its_content(storage: Storage) -> None:
     storage.create("a/lock", b"first")
-    with pytest.raises(AlreadyExistsError, match="a/lock: exists already"):
+    with pytest.raises(AlreadyExistsError, match="a/lock: already exists"):
         storage.create("a/lock", b"second")
     with pytest.raises(AlreadyExistsError):
         storage.create("a/lock", b"first")
@@ -129,7 +129,7 @@ def test_an_exchange_replaces_or_removes_only_what_it_expects(storage: Storage) 
     assert storage.read("a/lock") == b"second, longer"
     for old in (b"first", b"second, shorter", b"", b"second, longer and longer"):
         for new in (b"third", None):
-            with pytest.raises(ChangedError, match="a/lock: is not as it was"):
+            with pytest.raises(ChangedError, match="a/lock: changed since it was last read"):
                 storage.exchange("a/lock", old, new)
     assert storage.read("a/lock") == b"second, longer"
     storage.exchange("a/lock", b"second, longer", None)
@@ -199,7 +199,7 @@ def test_any_part_of_an_object_can_be_read(storage: Storage) -> None:
         for offset, length in ((0, 10), (250, 20), (10235, 100), (0, 1 << 40), (99999, 1), (5, 0)):
             assert reader.read_at(offset, length) == content[offset : offset + length]
         for offset, length in ((-1, 1), (0, -1)):
-            with pytest.raises(ValueError, match="read of"):
+            with pytest.raises(ValueError, match="neither may be negative"):
                 reader.read_at(offset, length)
     storage.write("empty", b"")
     with storage.open("empty") as reader:
@@ -275,7 +275,7 @@ def test_names_are_checked_by_every_method(storage: Storage, tmp_path: Path) -> 
             lambda name=name: names(storage, name),
             lambda name=name: storage.list_folders(name),
         ):
-            with pytest.raises(StorageError, match="is refused"):
+            with pytest.raises(StorageError, match="invalid object name"):
                 attempt()
     assert path.exists()
 

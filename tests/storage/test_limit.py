@@ -52,7 +52,7 @@ def test_sizes_are_read(text: str, size: int) -> None:
     "text", ["", "MiB", "-1", "1e3", "5Q", "5 parsecs", "1..5MB", "٣", "nan", "0x10", "9" * 99]
 )
 def test_what_is_no_size_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no size; write bytes as"):
+    with pytest.raises(UsageError, match="is not a valid size; write bytes as"):
         parse_size(text)
 
 

@@ -44,7 +44,7 @@ def test_what_is_written_is_read_back_and_replaced_whole(storage: LocalStorage) 
 
 def test_create_refuses_a_name_that_is_taken_and_keeps_its_content(storage: LocalStorage) -> None:
     storage.create("a/lock", b"first")
-    with pytest.raises(AlreadyExistsError, match=r"local:///.*: a/lock: exists already"):
+    with pytest.raises(AlreadyExistsError, match=r"local:///.*: a/lock: already exists"):
         storage.create("a/lock", b"second")
     assert storage.read("a/lock") == b"first"
     assert all_files(storage) == {"a/lock"}
@@ -271,7 +271,7 @@ def test_names_are_checked_by_every_method(storage: LocalStorage, tmp_path: Path
         lambda name: storage.save_file(name, source),
     ]
     for attempt in attempts:
-        with pytest.raises(StorageError, match="is refused"):
+        with pytest.raises(StorageError, match="invalid object name"):
             attempt("../source")
     assert source.exists()
 
@@ -286,7 +286,7 @@ def raising(code: int) -> Callable[..., None]:
 @pytest.mark.parametrize(
     ("code", "check"),
     [
-        (errno.ENOSPC, "No space left on device.*free space"),
+        (errno.ENOSPC, "No space left on device.*free disk space"),
         (errno.EDQUOT, "quota"),
         (errno.EACCES, "Permission denied.*permissions"),
         (errno.EROFS, "Read-only file system.*writable"),

@@ -34,5 +34,5 @@ def test_everything_is_taken_and_nothing_is_kept(tmp_path: Path) -> None:
 def test_a_missing_source_file_and_a_bad_name_are_told(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="cannot be deleted"):
         NoopStorage().save_file("x", tmp_path / "missing")
-    with pytest.raises(StorageError, match="is refused"):
+    with pytest.raises(StorageError, match="invalid object name"):
         NoopStorage().write("/x", b"")

@@ -186,7 +186,7 @@ def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
     if backup.marks.tags:
         yield "tags", ", ".join(backup.marks.tags)
     if backup.claimed_by:
-        yield "begun by", backup.claimed_by
+        yield "started", f"by {backup.claimed_by}"
     if backup.created:
         yield "age", format_duration(now - backup.created)
     if facts.mode:

@@ -34,7 +34,7 @@ def test_a_message_with_maps_and_unknown_fields_is_read() -> None:
 
 
 def test_a_field_of_the_wrong_kind_is_damage_wherever_it_lies() -> None:
-    with pytest.raises(CorruptionError, match="conf_ver is no number"):
+    with pytest.raises(CorruptionError, match="conf_ver is not a number"):
         parse(raft_serverpb_pb2.RegionLocalState, bytes.fromhex("12042202 0a00"))
-    with pytest.raises(CorruptionError, match="peer id is no number"):
+    with pytest.raises(CorruptionError, match="peer id is not a number"):
         parse(raft_serverpb_pb2.RegionLocalState, bytes.fromhex("12042a02 0a00"))

@@ -111,7 +111,7 @@ def test_an_upload_whose_blocks_are_gone_begins_anew(
     proxy.forward = (  # type: ignore[method-assign]
         lambda request: refusal if is_completion(request) else plain(request)
     )
-    with pytest.raises(TransientError, match="the service has forgotten a part of it") as e:
+    with pytest.raises(TransientError, match="the service lost part of the upload") as e:
         storage.save_file("x", path)
     assert not e.value.progressed
     proxy.forward = plain  # type: ignore[method-assign]
@@ -138,7 +138,7 @@ def test_content_damaged_on_its_way_back_is_noticed(
     content = os.urandom(size)
     storage.save_file("x", file_of(tmp_path, content))
     proxy.plan = first(Fault.DAMAGED_ANSWER, 1, lambda request: request.method == "GET")
-    with pytest.raises(TransientError, match="came damaged"):
+    with pytest.raises(TransientError, match="corrupted during download"):
         storage.read("x")
     assert storage.read("x") == content
 

@@ -53,9 +53,9 @@ def test_a_wrong_key_is_told(server: str) -> None:
             "AuthenticationFailed No[)]; check the account's name and key",
         ),
         (403, "AuthorizationPermissionMismatch", "role Storage Blob Data Contributor"),
-        (409, "BlobImmutableDueToPolicy", "a retention policy or legal hold protects it"),
+        (409, "BlobImmutableDueToPolicy", "a retention policy or legal hold protects the object"),
         (307, "", "the request is refused, status 307"),
-        (200, "", "the answer came damaged.*gave up"),
+        (200, "", "the response is malformed.*gave up"),
     ],
 )
 def test_refused_credentials_and_rights_are_told(status: int, code: str, match: str) -> None:
@@ -86,7 +86,7 @@ def test_an_endpoint_that_does_not_answer_is_told() -> None:
 def test_an_endpoint_that_stalls_is_told(server: str) -> None:
     with FaultProxy(server, first(Fault.STALL, 1000, lambda request: True)).running() as proxy:
         storage, _ = retrying(url_of("azblob", proxy.endpoint, "p", "&timeout=0.2"))
-        with pytest.raises(StorageError, match=r"no answer in time\); check the endpoint"):
+        with pytest.raises(StorageError, match=r"timed out\); check the endpoint"):
             storage.stat("x")
 
 
@@ -138,9 +138,12 @@ def test_account_and_key_come_from_the_environment(
         ("", "no valid storage account is named; set the option account-name"),
         ("account-name=a.b/c", "no valid storage account is named"),
         ("endpoint=http://host/a", "neither an account key nor a SAS token"),
-        (f"endpoint=http://host/a&account-key={KEY}", "an account key needs its account"),
-        ("account-name=a&account-key=HIDDEN!", "the account key is no base64"),
-        ("endpoint=https://host?sig=HIDDEN", "the endpoint must have no '[?]'; use sas-token"),
+        (f"endpoint=http://host/a&account-key={KEY}", "an account key requires an account name"),
+        ("account-name=a&account-key=HIDDEN!", "the account key is not valid base64"),
+        (
+            "endpoint=https://host?sig=HIDDEN",
+            "the endpoint must not contain '[?]'; pass a SAS token in the option",
+        ),
         ("account-name=a&access-tier=Archive", "access-tier must be Hot, Cool or Cold"),
         ("account-name=a&timeout=0", "timeout must be"),
     ],

@@ -89,7 +89,7 @@ def test_a_private_ca_is_named_once_for_every_cloud(
 
 
 def test_a_ca_that_is_not_there_is_told() -> None:
-    with pytest.raises(UsageError, match="ca: there is no file /none"):
+    with pytest.raises(UsageError, match="/none in the option ca does not exist"):
         open_storage(parse_storage("s3://bucket/p?ca=/none"))
 
 
@@ -120,7 +120,7 @@ def test_a_key_of_ones_own_goes_with_all_that_has_content_at_azure(
     ("options", "why"),
     [
         ("&encryption-key=short", "must have 32 bytes, not 5"),
-        (f"&encryption-key={'k' * 32}", "https:// endpoint only"),
+        (f"&encryption-key={'k' * 32}", "requires an https:// endpoint"),
         (f"&encryption-key={'k' * 32}&encryption-scope=s", "not both"),
     ],
 )

@@ -66,7 +66,9 @@ def test_what_is_to_be_kept_cannot_be_deleted(
         assert [info.name for info in storage.list()] == ["a/large", "a/meta", "a/small"]
         if kind != "s3":
             assert all(info.kept_until > time.time() for info in storage.list())
-            with pytest.raises(StorageError, match=r"a/meta: cannot be deleted .*wait for its end"):
+            with pytest.raises(
+                StorageError, match=r"a/meta: cannot be deleted .*wait until it ends"
+            ):
                 storage.delete("a/meta")
 
 
@@ -95,7 +97,9 @@ def test_a_bucket_that_cannot_keep_anything_is_told_before_anything_is_written(
     with FaultProxy(endpoints[kind]).running() as proxy:
         url = url_of(kind, proxy.endpoint, uuid4().hex, "&retain=30d")
         with opened(url) as storage:
-            with pytest.raises(StorageError, match=r"has no .*retain.*; turn it on, or leave") as e:
+            with pytest.raises(
+                StorageError, match=r"(has no|does not have) .*retain.*; enable .*, or remove"
+            ) as e:
                 storage.create("lock", b"1")
             assert str(e.value).startswith(storage.url)
             assert proxy.requests.keys() <= {"GET", "HEAD"}
@@ -114,7 +118,7 @@ def test_a_bucket_that_may_not_be_asked_is_told(kind: str, body: bytes) -> None:
     with (
         answering(403, body, content_type) as endpoint,
         opened(url_of(kind, endpoint, "a", "&retain=30d")) as storage,
-        pytest.raises(StorageError, match=r"may not be asked for its .*retain.*leave it out"),
+        pytest.raises(StorageError, match=r"permission denied to read .*retain.*remove the option"),
     ):
         storage.create("lock", b"1")
 
@@ -152,7 +156,7 @@ def test_a_bucket_of_s3_that_locks_everything_can_be_written_to(
 
 @pytest.mark.parametrize("options", ["", "&retain=30d"])
 def test_a_bucket_that_lets_no_lock_go_is_told(endpoints: Endpoints, options: str) -> None:
-    match = r"own .* lets no lock be .*; take it off, .* retain=30d"
+    match = r"lock cannot be .* own .*; remove the policy or hold, .* retain=30d"
     gcs = GcsKeeper(endpoints["gcs"])
     gcs.bucket = {"retentionPolicy": {"retentionPeriod": "604800"}}
     azure = AzureKeeper(endpoints["azblob"])
@@ -169,11 +173,11 @@ def test_a_bucket_that_lets_no_lock_go_is_told(endpoints: Endpoints, options: st
 @pytest.mark.parametrize(
     ("options", "match"),
     [
-        ("retain=30", "retain: '30' is no span of time"),
+        ("retain=30", "retain: '30' is not a valid duration"),
         ("retain=0d", "between 1s and 36500d"),
         ("retain=99999d", "between 1s and 36500d"),
         ("retain=30d&retain-mode=strict", "must be governance or compliance"),
-        ("retain-mode=compliance", "retain-mode belongs to retain"),
+        ("retain-mode=compliance", "retain-mode requires the option retain"),
     ],
 )
 def test_what_cannot_be_meant_is_refused(kind: str, options: str, match: str) -> None:

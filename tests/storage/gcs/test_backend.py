@@ -139,7 +139,7 @@ def test_a_file_damaged_on_its_way_is_never_left_and_is_sent_again(
     path = file_of(tmp_path, content)
     with FaultProxy(server, sessions=sessions).running() as proxy, open_gcs(proxy) as storage:
         proxy.plan = first(Fault.DAMAGED_REQUEST, 1, lambda request: request.data_at is not None)
-        with pytest.raises(TransientError, match=r"damaged|doesn't match"):
+        with pytest.raises(TransientError, match=r"corrupted|doesn't match"):
             storage.save_file("x", path)
         assert proxy.faults[Fault.DAMAGED_REQUEST] == 1
         assert storage.stat("x") is None
@@ -150,9 +150,12 @@ def test_a_file_damaged_on_its_way_is_never_left_and_is_sent_again(
 def test_content_damaged_on_its_way_back_is_noticed(storage: GcsStorage, proxy: FaultProxy) -> None:
     storage.write("x", b"content")
     proxy.plan = first(Fault.DAMAGED_ANSWER, 2, lambda request: "alt=media" in request.target)
-    with pytest.raises(TransientError, match="came damaged"):
+    with pytest.raises(TransientError, match="corrupted during download"):
         storage.read("x")
-    with storage.open("x") as reader, pytest.raises(TransientError, match="came damaged"):
+    with (
+        storage.open("x") as reader,
+        pytest.raises(TransientError, match="corrupted during download"),
+    ):
         reader.read_at(0, 100)
     assert storage.read("x") == b"content"
 

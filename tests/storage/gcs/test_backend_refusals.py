@@ -91,7 +91,7 @@ def test_an_endpoint_that_stalls_is_told(proxy: FaultProxy) -> None:
     proxy.plan = first(Fault.STALL, 1000, lambda request: True)
     url = f"gcs://bucket/p?endpoint={proxy.endpoint}&timeout=0.05"
     storage, _ = retrying(url)
-    with pytest.raises(StorageError, match=r"no answer in time\); check the endpoint"):
+    with pytest.raises(StorageError, match=r"timed out\); check the endpoint"):
         storage.stat("x")
 
 
@@ -128,7 +128,7 @@ def test_a_credentials_file_that_cannot_be_used_is_told(
     [
         ("chunk-size=0", "chunk-size must be"),
         ("chunk-size=2GiB", "chunk-size must be"),
-        ("chunk-size=x", "is no size"),
+        ("chunk-size=x", "is not a valid size"),
         ("timeout=0", "timeout must be"),
         ("timeout=x", "timeout must be"),
         ("timeout=nan", "timeout must be"),

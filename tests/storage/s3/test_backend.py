@@ -79,7 +79,7 @@ def test_an_upload_that_is_cut_goes_on_with_the_part_it_was_at(
     content = os.urandom(2 * CHUNK + 99)
     path = file_of(tmp_path, content)
     proxy.plan = first(fault, 1, is_part)
-    with pytest.raises(TransientError, match=r"x: (cannot be uploaded|a part was stored dam)") as e:
+    with pytest.raises(TransientError, match=r"x: (cannot be uploaded|a part was corrupted)") as e:
         storage.save_file("x", path)
     assert e.value.progressed
     assert path.exists()
@@ -125,7 +125,7 @@ def test_an_upload_that_the_service_forgot_is_looked_for_before_it_begins_anew(
         if was_made:
             storage.save_file("x", path)
         else:
-            with pytest.raises(TransientError, match="the service has forgotten it") as e:
+            with pytest.raises(TransientError, match="no longer knows the upload ID") as e:
                 storage.save_file("x", path)
             assert not e.value.progressed
     proxy.forward = plain  # type: ignore[method-assign]
@@ -140,7 +140,7 @@ def test_content_of_many_parts_damaged_on_its_way_back_is_noticed(
     content = os.urandom(CHUNK + 99)
     storage.save_file("x", file_of(tmp_path, content))
     proxy.plan = first(Fault.DAMAGED_ANSWER, 1, lambda request: request.method == "GET")
-    with pytest.raises(TransientError, match="came damaged"):
+    with pytest.raises(TransientError, match="corrupted during download"):
         storage.read("x")
     assert storage.read("x") == content
 
@@ -152,12 +152,12 @@ def test_content_damaged_on_its_way_is_noticed_and_can_be_sent_again(
     storage.create("lock", b"")  # looks at what the service can do
     put = storage.create if exclusive else storage.write
     proxy.plan = first(Fault.DAMAGED_REQUEST, 1, lambda request: request.method == "PUT")
-    with pytest.raises(TransientError, match="damaged"):
+    with pytest.raises(TransientError, match="corrupted"):
         put("x", b"content")
     put("x", b"content")
     assert storage.read("x") == b"content"
     proxy.plan = first(Fault.DAMAGED_ANSWER, 1, lambda request: request.method == "GET")
-    with pytest.raises(TransientError, match="came damaged"):
+    with pytest.raises(TransientError, match="corrupted during download"):
         storage.read("x")
     assert storage.read("x") == b"content"
 

@@ -89,7 +89,7 @@ def test_credentials_that_came_too_late_are_told(proxy: FaultProxy) -> None:
     expiring(proxy, timedelta(minutes=-5))
     with (
         open_s3(proxy) as storage,
-        pytest.raises(StorageError, match=r"no longer valid.*set this machine's clock"),
+        pytest.raises(StorageError, match=r"already expired.*set this machine's clock"),
     ):
         storage.write("x", b"1")
 
@@ -120,5 +120,5 @@ def test_a_busy_token_service_is_asked_again(proxy: FaultProxy) -> None:
 
 
 def test_an_external_id_without_a_role_is_refused(proxy: FaultProxy) -> None:
-    with pytest.raises(UsageError, match="external-id belongs to a role-arn"):
+    with pytest.raises(UsageError, match="external-id requires the option role-arn"):
         open_s3(proxy, "&external-id=theirs")

@@ -97,7 +97,7 @@ def test_an_endpoint_that_does_not_answer_is_told() -> None:
 def test_an_endpoint_that_stalls_is_told(proxy: FaultProxy) -> None:
     proxy.plan = first(Fault.STALL, 1000, lambda request: True)
     storage, _ = retrying(f"s3://bucket/p?endpoint={proxy.endpoint}&{KEYS}&timeout=0.05")
-    with pytest.raises(StorageError, match=r"no answer in time\); check the endpoint"):
+    with pytest.raises(StorageError, match=r"timed out\); check the endpoint"):
         storage.stat("x")
 
 
@@ -141,8 +141,12 @@ def test_credentials_come_from_the_environment_or_a_profile(
 @pytest.mark.parametrize(
     ("options", "error", "match"),
     [
-        ("profile=none", StorageError, "no such profile; check"),
-        ("access-key=HIDDEN", UsageError, "access-key and secret-access-key belong together"),
+        ("profile=none", StorageError, "profile does not exist; check"),
+        (
+            "access-key=HIDDEN",
+            UsageError,
+            "access-key and secret-access-key must be specified together",
+        ),
         ("endpoint=host:80", UsageError, "endpoint must be"),
         ("force-path-style=maybe", UsageError, "force-path-style must be true or false"),
         ("chunk-size=0", UsageError, "chunk-size must be"),

@@ -106,7 +106,7 @@ def test_a_file_of_any_size_costs_little(tmp_path: Path) -> None:
     path = tmp_path / "m.prom"
     with path.open("wb") as file:
         file.truncate(1 << 40)
-    with pytest.raises(CorruptionError, match="larger than any file"):
+    with pytest.raises(CorruptionError, match="too large to be a bkctl metrics"):
         read_samples(path)
 
 

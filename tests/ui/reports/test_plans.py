@@ -68,7 +68,7 @@ def test_skipped_regions_are_grouped_by_reason(capsys: pytest.CaptureFixture[str
 def test_a_long_plan_is_aligned_in_portions_and_has_one_head(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.ui.reports.plans._PORTION", 3)
+    monkeypatch.setattr("bkctl.ui.reports.plans._BATCH_ROWS", 3)
     keys = [b"", *(b"k" * min(n, 4) + b"%02d" % n for n in range(1, 10)), b""]
     lines = shown(capsys, *(region(n + 1, keys[n], keys[n + 1]) for n in range(10)))
     assert len(lines) == 1 + 2 * 10 + 1

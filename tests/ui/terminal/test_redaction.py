@@ -26,7 +26,7 @@ def messages_with_keys() -> Iterator[tuple[str, str]]:
     """Each text in the program that has a key in hexadecimal in it, made with KEY; and where."""
     for path in sorted(PACKAGE.rglob("*.py")):
         # Keys for people have their own way, which is to be tested below.
-        if path.parent.name in ("proto", "bench") or path == PACKAGE / "ui/keys.py":
+        if path.parent.name in ("proto", "bench") or path == PACKAGE / "ui/terminal/keys.py":
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.JoinedStr) and ".hex().upper()" in ast.unparse(node):
@@ -56,6 +56,10 @@ def test_no_message_of_the_program_tells_its_key(message: str) -> None:
         ("keys [61, 62), [, 31), [31, ) and 3 more", "keys [?, ?), [, ?), [?, ) and 3 more"),
         ("keys 3132 to the end", "keys ? to the end"),
         ("--start-key: 'a b' is no hexadecimal key", "--start-key: ? is no hexadecimal key"),
+        ("--start-key: 'a b' is not a hexadecimal key", "--start-key: ? is not a hexadecimal key"),
+        ("--end-key: xyz is not hexadecimal", "--end-key: ? is not hexadecimal"),
+        ("3132 is no memcomparable key", "? is no memcomparable key"),
+        ("3132 is not a memcomparable key", "? is not a memcomparable key"),
         ("--filter 'a.b.c': '.c' is left over", "--filter ? is left over"),
         ("limited to tables that fit a.b !c.d", "limited to tables that fit ?"),
     ],
@@ -72,6 +76,7 @@ def test_users_data_is_shown_as_a_mark(message: str, shown: str) -> None:
         "4,512 keys, 777.2 KiB, crc64xor fb84210351cab8aa, 1234567812345678",
         "1_22_3_4355a46b19d348dc2f57c046f8ef63d4538ebb936000f3c9ee954a27460dd865_16_write.sst",
         "store 12, region 4096 has epoch 10; keys are out of order; [12, 14]",
+        "3132 is nothing but a number",
         "--update and --filter exclude each other: tables change their keys",
     ],
 )
