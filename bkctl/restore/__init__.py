@@ -1,1 +1,1 @@
-"""Brings backups back into a new RocksDB directory."""
+"""Restores backups into a RocksDB directory, a running TiKV cluster or a running TiDB."""

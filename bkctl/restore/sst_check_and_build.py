@@ -1,7 +1,7 @@
-"""The processes of one restore: some look through the files, and one makes the store of them.
+"""Runs the subprocesses of a restore: workers that validate SST files, and the store builder.
 
-RocksDB is in that one only, and gets no file that was not looked through before: whatever the
-files hold, what ends is a helper, and an error names the file.
+RocksDB runs only in the builder and receives files after they have been validated. A malformed file
+can therefore crash only a subprocess, and the error names the file.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ PRELOAD = "bkctl.sst.check.validation"
 
 
 class Inspection:
-    """A context manager; with `jobs` of 0, files are taken in without being looked through."""
+    """A context manager for the workers that validate SST files; `jobs=0` skips validation."""
 
     def __init__(self, jobs: int) -> None:
-        """Start the processes now, while they can be forked: before there are threads."""
+        """Start the workers immediately, because forking is safe only before threads exist."""
         self._checks = WorkerPool(run_check, preload=PRELOAD)
-        self._looks = jobs > 0
+        self._validates = jobs > 0
         self._checks.start_ahead(jobs)
 
     def __enter__(self) -> Self:
@@ -52,40 +52,41 @@ class Inspection:
         self._checks.terminate()
 
     def look_through(
-        self, fetched: Iterable[ReadyFile], told: Callable[[PlannedFile], None]
+        self, fetched: Iterable[ReadyFile], on_done: Callable[[PlannedFile], None]
     ) -> list[ReadyFile]:
-        """Take all files, as they come, and give them in that order; unsound ones have findings.
+        """Validate files as they are fetched, and return them in order, corrupt ones with a
+        finding.
 
-        `told` is called for each that is done. Raises WorkerDiedError where one cannot be looked
-        through.
+        `on_done` is called for each finished file. Raise WorkerDiedError if a file cannot be
+        checked.
         """
         ready: list[ReadyFile] = []
         # Files that come in quick succession go to a worker together.
         waiting: list[FetchedFile] = []
-        size, given = 0, time.monotonic()
+        size, submitted_at = 0, time.monotonic()
         for file in fetched:
             ready.append(file)
-            if not self._looks or file.path is None:
-                told(file.planned)
+            if not self._validates or file.path is None:
+                on_done(file.planned)
                 continue
             waiting.append(FetchedFile(len(ready) - 1, file.planned.shown_name, file.path))
             size += file.planned.file.size
-            if size >= _JOB_BYTES or time.monotonic() - given >= _JOB_SECONDS:
+            if size >= _JOB_BYTES or time.monotonic() - submitted_at >= _JOB_SECONDS:
                 self._checks.submit(CheckFiles(tuple(waiting)))
-                self._take(ready, told, 0)
-                waiting, size, given = [], 0, time.monotonic()
+                self._collect_results(ready, on_done, 0)
+                waiting, size, submitted_at = [], 0, time.monotonic()
         if waiting:
             self._checks.submit(CheckFiles(tuple(waiting)))
         while self._checks.busy:
-            self._take(ready, told, _POLL_SECONDS)
+            self._collect_results(ready, on_done, _POLL_SECONDS)
         return ready
 
-    def _take(
-        self, ready: list[ReadyFile], told: Callable[[PlannedFile], None], timeout: float
+    def _collect_results(
+        self, ready: list[ReadyFile], on_done: Callable[[PlannedFile], None], timeout: float
     ) -> None:
         for event in self._checks.wait(timeout):
             if isinstance(event, JobLost):
-                raise WorkerDiedError(f"looking through fetched files failed: {event.reason}")
+                raise WorkerDiedError(f"cannot validate the fetched SST files: {event.reason}")
             if isinstance(event, Emitted):
                 unsound: Unsound = event.event
                 name, number = unsound.file.shown_name, unsound.file.number
@@ -95,11 +96,11 @@ class Inspection:
                 ready[number] = replace(ready[number], path=None, finding=finding)
             else:
                 for file in event.job.files:
-                    told(ready[file.number].planned)
+                    on_done(ready[file.number].planned)
 
 
 class Workshop(Inspection):
-    """An inspection, and a process that makes the store."""
+    """The validation workers, together with the subprocess that builds the RocksDB store."""
 
     def __init__(self, jobs: int) -> None:
         self._builder = StoreBuilder()
@@ -110,9 +111,10 @@ class Workshop(Inspection):
         self._builder.__exit__(*error)
 
     def build(self, ready: Sequence[ReadyFile], db_dir: Path) -> tuple[Finding, ...]:
-        """Make the store of the files, oldest backup first; what RocksDB finds wrong.
+        """Ingest the files into a new store, oldest backup first; return findings for corrupt
+        files.
 
-        Raises StorageError where there is no room for it, WorkerDiedError.
+        Raise StorageError if the store cannot be written, and WorkerDiedError if the builder dies.
         """
         families = sorted({file.planned.family for file in ready})
         try:
@@ -130,7 +132,7 @@ class Workshop(Inspection):
 
 
 def _unsound(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
-    """Which files RocksDB should not have been given, where they were not looked through."""
+    """Validate the files after RocksDB has failed, and yield a finding for each corrupt one."""
     for file in ready:
         if file.path is None or not file.path.exists():
             continue
@@ -143,7 +145,7 @@ def _unsound(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
 
 
 def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]]:
-    """The files of each backup's families; they come ordered by both."""
+    """Group the files by backup and column family; `ready` must be sorted that way."""
 
     def place(file: ReadyFile) -> tuple[str, str]:
         return file.planned.shown_name.split("/", 1)[0], file.planned.family
@@ -156,7 +158,7 @@ def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]
 
 
 class FetchedFile(Struct, frozen=True):
-    """The file at `path`, number `number` of those to restore."""
+    """A fetched SST file; `number` is its position among the files being restored."""
 
     number: int
     shown_name: str
@@ -164,17 +166,17 @@ class FetchedFile(Struct, frozen=True):
 
 
 class CheckFiles(Struct, frozen=True):
-    """Look through fetched files in a worker, before RocksDB is given them.
+    """A worker job that validates fetched SST files before RocksDB opens them.
 
-    A file's hash only says that it is the one that backupmeta means, and both may be made by
-    someone who means harm.
+    A matching hash only proves that a file is the one listed in backupmeta, and an attacker could
+    have forged both.
     """
 
     files: tuple[FetchedFile, ...]
 
 
 class Unsound(Struct, frozen=True):
-    """A file that RocksDB cannot be given, and why; or `error`: that could not be found out."""
+    """A file that failed validation: `what` describes corruption, `error` a failure to check it."""
 
     file: FetchedFile
     what: str = ""
@@ -182,7 +184,7 @@ class Unsound(Struct, frozen=True):
 
 
 def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Do one CheckFiles in a worker; it tells of those that are Unsound, unless it is cancelled."""
+    """Run a CheckFiles job in a worker, and emit an Unsound for each file that fails."""
 
     def advance(size: int) -> None:
         if cancelled():

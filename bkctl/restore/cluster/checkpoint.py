@@ -1,9 +1,9 @@
-"""What of a restore into a cluster is done, so that another run can go on from there.
+"""Records which files of a restore have been ingested, so that `--resume` can skip them.
 
-The cluster has no place for it, and the repository may not be written to: so it is a file of the
-user's, in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). Its name is a digest of the cluster, the
-backups, and the keys and files asked for: another restore has another one. A line a file done: its
-number, and its SHA-256 in hexadecimal.
+The cluster has no place for this checkpoint, and the repository may be read-only, so it is a local
+file in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). The file name is a digest of the cluster ID,
+the backups, and the requested keys and files, so each restore has its own checkpoint. Each ingested
+file adds one line with its number and its SHA-256 in hexadecimal.
 """
 
 from __future__ import annotations
@@ -22,10 +22,17 @@ from bkctl.restore.plan import RestorePlan
 
 
 class Journal:
-    """A context manager that holds the file, so that no two runs do the same; for many threads."""
+    """The checkpoint file of a restore; a thread-safe context manager.
+
+    The file is locked while it is open, so that two processes cannot run the same restore.
+    """
 
     def __init__(self, cluster_id: int, plan: RestorePlan) -> None:
-        """Open it, or make it; UsageError where another run has it, StorageError without room."""
+        """Open or create the checkpoint file, and lock it.
+
+        Raise UsageError if another process holds the lock, and StorageError if the file cannot be
+        created.
+        """
         home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
         self.path = Path(home) / "bkctl" / f"restore-{_digest(cluster_id, plan)}"
         self._lock = threading.Lock()
@@ -38,15 +45,16 @@ class Journal:
             )
         except OSError as e:
             raise StorageError(
-                f"{self.path}: cannot be made ({reason_of(e)}); it tells what is restored already, "
-                "set XDG_STATE_HOME to a directory with space"
+                f"{self.path}: cannot create the restore checkpoint file: {reason_of(e)}. Set "
+                "XDG_STATE_HOME to a writable directory with free space"
             ) from None
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._file)
             raise UsageError(
-                f"{self.path}: another run restores the same to the same cluster; wait for it"
+                f"{self.path}: cannot lock the restore checkpoint: another process is restoring "
+                "the same backup into the same cluster. Wait for it to finish"
             ) from None
         self._done = frozenset(self._read())
 
@@ -54,39 +62,39 @@ class Journal:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # Of a run that did nothing nothing is to be taken up.
+        # A run that changed nothing leaves nothing to resume.
         if not os.fstat(self._file).st_size:
             self.finish()
         os.close(self._file)
 
     @property
     def is_begun(self) -> bool:
-        """Whether an earlier run put something into the cluster."""
+        """Whether an earlier run started writing to the cluster."""
         return bool(self._done)
 
     def has(self, planned: PlannedFile) -> bool:
-        """Whether an earlier run put this file into the cluster, all of it."""
+        """Return whether an earlier run ingested this file completely."""
         return _line(planned) in self._done
 
     def add(self, planned: PlannedFile) -> None:
-        """Note that a file is in the cluster."""
+        """Record that a file has been ingested."""
         with self._lock:
             os.write(self._file, f"{_line(planned)}\n".encode())
 
     def begin(self) -> None:
-        """Note that something may be in the cluster from now on; nothing before counts."""
+        """Discard earlier progress, and record that this run has started writing to the cluster."""
         os.ftruncate(self._file, 0)
         self._done = frozenset()
         os.write(self._file, b"begun\n")
 
     def finish(self) -> None:
-        """All is in the cluster: there is nothing to be taken up."""
+        """Delete the checkpoint file, because there is nothing left to resume."""
         with contextlib.suppress(FileNotFoundError):
             self.path.unlink()
 
     def _read(self) -> list[str]:
         size = os.fstat(self._file).st_size
-        # What a death cut off is no whole line, and none of the files'.
+        # Ignore a last line without a newline: a crash truncated it.
         return os.pread(self._file, size, 0).decode("ascii", "replace").split("\n")[:-1]
 
 

@@ -1,4 +1,4 @@
-"""Keeps a cluster's regions where they are, and its stores ready, while much data comes."""
+"""Pauses PD's schedulers and switches TiKV to import mode for the duration of a restore."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ def undisturbed(
     windows: Sequence[KeyRange],
     warn: Callable[[str], None],
 ) -> Iterator[None]:
-    """Within the block PD leaves regions alone, and stores are ready for data of `windows`.
+    """Pause PD's schedulers and put the stores in import mode until the block ends.
 
-    `urls` are PD's. Signals do not break off what ends it.
+    `windows` are the key ranges to be restored, and `urls` are the addresses of PD. Signals are
+    ignored while the normal settings are being restored.
     """
     first = windows[0].start_key if windows else b""
     last = windows[-1].end_key if windows else b""

@@ -1,4 +1,4 @@
-"""Puts a fetched file into a cluster: cut at the borders of its regions, as they are just then."""
+"""Ingests SST files into a cluster, splitting each file at the current Region boundaries."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from bkctl.tikv.tikv import StoreClient
 
 
 class Loader(Struct, frozen=True):
-    """For many threads, each with files of its own.
+    """Ingests SST files into a cluster; threads may share it if each loads different files.
 
-    `has_plain_keys` tells that keys end without a timestamp. A region that refuses its part is
-    tried again for `seconds`.
+    `has_plain_keys` means that keys have no timestamp suffix. If a Region rejects its data, the
+    request is retried for up to `seconds`.
     """
 
     stores: StoreClient
@@ -35,23 +35,24 @@ class Loader(Struct, frozen=True):
     seconds: float
 
     def load(self, path: Path, name: str, family: str) -> None:
-        """Have the cluster hold all records of a file; ClusterError where a region does not.
+        """Ingest all records of an SST file; raise ClusterError if a Region keeps rejecting them.
 
-        What was done until then stays. Parts are made beside `path`, and removed.
+        Records ingested before the error stay in the cluster. A file that spans several Regions is
+        split into temporary files in the same directory as `path`.
         """
         with FileReader(path) as reader:
             sst = SstReader(reader, name)
             last = _last_key(sst)
-            key = begun = _first_key(sst, None)
-            whole: SstPart | None = None
+            key = first_key = _first_key(sst, None)
+            unsplit: SstPart | None = None
             deadline = self.stores.pd.deadline(self.seconds)
             while key is not None and last is not None:
                 region = self.stores.region_at(self._region_key(key))
                 end = DATA_PREFIX + region.end_key if region.end_key else DATA_END
                 try:
-                    if key == begun and last < end and is_extensible(sst):
-                        whole = whole or self._part(path, sst, family)
-                        self.importer.put(region, whole, deadline)
+                    if key == first_key and last < end and is_extensible(sst):
+                        unsplit = unsplit or self._part(path, sst, family)
+                        self.importer.put(region, unsplit, deadline)
                         return
                     part = path.with_suffix(".part")
                     with _cut(reader, name, part, key, end) as cut:
@@ -65,13 +66,13 @@ class Loader(Struct, frozen=True):
                 deadline = self.stores.pd.deadline(self.seconds)
 
     def load_all(self, files: Iterable[RecordFile]) -> None:
-        """Load files one after the other, and remove them."""
+        """Ingest the files in order, and delete each one afterwards."""
         for file in files:
             self.load(file.path, file.path.name, file.family)
             file.path.unlink()
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
-        """A file as it is sent: with an end that has TiKV know how large its region is."""
+        """Prepare an SST file for upload, adding the properties that TiKV uses for Region sizes."""
         sizes, versions = SizeNotes(), VersionNotes()
         has_versions = family == WRITE and not self.has_plain_keys
         first = last = b""
@@ -80,12 +81,12 @@ class Loader(Struct, frozen=True):
             sizes.add(keys, values)
             if has_versions:
                 versions.add(keys, values)
-        noted = sizes.properties() | (versions.properties() if has_versions else {})
+        properties = sizes.properties() | (versions.properties() if has_versions else {})
         ends = self._region_key(first), self._region_key(last)
-        return SstPart(path, ending_with(sst, noted), family, *ends)
+        return SstPart(path, ending_with(sst, properties), family, *ends)
 
     def _region_key(self, data_key: bytes) -> bytes:
-        """A record's key as regions have it: without `z`, and without a timestamp."""
+        """Return a data key without its `z` prefix and timestamp, as used in Region boundaries."""
         return data_key[1:] if self.has_plain_keys else data_key[1:-TS_SIZE]
 
 
@@ -93,7 +94,7 @@ class Loader(Struct, frozen=True):
 def _cut(
     reader: FileReader, name: str, path: Path, lower: bytes, upper: bytes
 ) -> Iterator[SstReader]:
-    """Within the block there is a file at `path` with the records of `[lower, upper)`."""
+    """Write the records in `[lower, upper)` to a temporary SST file, and yield a reader for it."""
     write_window(reader, name, path, lower, upper)
     try:
         with FileReader(path) as part:
@@ -103,7 +104,7 @@ def _cut(
 
 
 def _first_key(sst: SstReader, start: bytes | None) -> bytes | None:
-    """The first key at or after `start`."""
+    """Return the first key of the SST file at or after `start`, or None if there is none."""
     return next((key for key, _ in sst.entries(start)), None)
 
 

@@ -1,10 +1,10 @@
-"""Writes pairs as the records that TiKV would have made of them, in SST files for `Loader`.
+"""Writes key-value pairs as TiKV's MVCC records, in SST files that `Loader` can ingest.
 
-    write      z key ~ts    P ts [v length value]    a put; its value is here up to 255 bytes
+    write      z key ~ts    P ts [v length value]    a put; values up to 255 bytes are inlined
                             D ts                     a delete
-    default    z key ~ts    value                    a longer one
+    default    z key ~ts    value                    a value longer than 255 bytes
 
-One timestamp is when all of them begin and are committed, as in files that Lightning makes. Source:
+One timestamp serves as both start and commit timestamp, as in files from TiDB Lightning. Source:
 TiKV's TxnSstWriter (components/sst_importer/src/sst_writer.rs).
 """
 
@@ -22,7 +22,7 @@ from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.sst.write.writer import Compression, SstWriter
 
 PIECE_BYTES = 64 << 20
-"""So much of keys and values is in the files of a piece, and the one pair that goes beyond it."""
+"""The size of keys and values at which a batch of SST files is finished and a new one starts."""
 
 _SHORT_VALUE = 255
 _BUFFERED_BYTES = 512 << 10
@@ -33,7 +33,7 @@ Change = tuple[bytes, "bytes | None"]
 
 
 class RecordFile(Struct, frozen=True):
-    """A file of records of one column family; whoever was given it removes it."""
+    """An SST file with records of one column family; the code that receives it must delete it."""
 
     path: Path
     family: str
@@ -42,11 +42,12 @@ class RecordFile(Struct, frozen=True):
 def write_records(
     changes: Iterable[Change], ts: int, folder: Path, piece_bytes: int = PIECE_BYTES
 ) -> Iterator[tuple[RecordFile, ...]]:
-    """Write changes, whose keys ascend, as commits of `ts`; yield the files of each piece.
+    """Write sorted changes as MVCC records committed at `ts`, and yield the SST files in batches.
 
-    A piece has the long values first: so they must be loaded, or a reader finds a record without
-    its value. It is written when it is asked for, in `folder`, which no one else may write to.
-    Raises StorageError, and CorruptionError where keys do not ascend.
+    In each batch the default CF file comes first. Ingest the files in that order, or a reader may
+    find a write record without its value. Batches are written lazily into `folder`, which must not
+    be shared. Raise StorageError if writing fails, and CorruptionError if the keys are not in
+    ascending order.
     """
     piece, number = _Piece(folder, 0, ts), 0
     try:
@@ -63,7 +64,7 @@ def write_records(
 
 
 class _Piece:
-    """A file of `write`, and one of `default` if there are long values."""
+    """One batch of SST files: a write CF file, and a default CF file if any value needs it."""
 
     def __init__(self, folder: Path, number: int, ts: int) -> None:
         self._ts, start_ts = ts, encode_uvarint(ts)
@@ -89,13 +90,13 @@ class _Piece:
         return tuple(file for file in (self._values.finish(), self._writes.finish()) if file)
 
     def abandon(self) -> None:
-        """Remove what is not finished."""
+        """Delete the files that have not been finished."""
         self._values.abandon()
         self._writes.abandon()
 
 
 class _FamilyWriter:
-    """One file, which is made with its first records."""
+    """Writes the SST file of one column family, creating it only if there are records."""
 
     def __init__(self, path: Path, family: str) -> None:
         self._file = RecordFile(path, family)

@@ -171,7 +171,7 @@ class SettingsRestore:
         key, start_ts = table.meta_key, self._pd.tso()
         stored = dict(Reader(layout, self._pd, start_ts).pairs(key, key + b"\0")).get(key)
         if stored is None:
-            raise ClusterError("its schema is not in the cluster")
+            raise ClusterError("the table's schema was not found in the cluster")
         transaction = Transaction(
             layout.connect(self._pd), start_ts, [(key, disable_ttl(stored))], 1
         )

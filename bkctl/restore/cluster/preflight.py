@@ -1,7 +1,7 @@
-"""The cluster that a backup is to go into: whether it may, and where its regions are to begin.
+"""Checks that a cluster can accept a backup, and chooses the keys at which to split Regions.
 
-TiKV reads versions by their timestamps. So data whose commits lie ahead of the cluster's own clock
-would be invisible, and what was deleted after the backup would hide what comes back.
+TiKV selects versions by timestamp. Data committed later than the cluster's current TSO would be
+invisible, and a delete newer than the backup would hide the restored value.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from bkctl.tikv.tikv import StoreClient
 
 
 class Layout(Struct, frozen=True):
-    """How a backup's data is laid out: its API version (0 V1, 1 V1TTL, 2 V2), and its family."""
+    """The storage format of a backup's data: API version, RawKV or not, and column family.
+
+    `api_version` is 0 for V1, 1 for V1TTL and 2 for V2.
+    """
 
     api_version: int
     is_raw: bool
@@ -35,30 +38,30 @@ class Layout(Struct, frozen=True):
 
     @classmethod
     def of(cls, plan: RestorePlan, storage: Storage) -> Layout:
-        """That of a plan's newest backup."""
+        """Return the storage format of the newest backup in a restore plan."""
         newest = plan.chain[-1]
         api_version = open_backup(storage, newest.name).read_meta().api_version
         return cls(api_version, newest.facts.mode == "raw", newest.facts.cf or "default")
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are, without a timestamp."""
+        """Whether keys are stored unencoded and without a timestamp (RawKV before API V2)."""
         return self.is_raw and self.api_version != API_V2
 
     def connect(self, pd: PdClient) -> StoreClient:
-        """A client that knows where such keys are."""
+        """Return a TiKV client that can locate the Regions of keys in this format."""
         return StoreClient(pd, self.modes[0][0], is_raw=self.has_plain_keys)
 
     @property
     def modes(self) -> tuple[tuple[int, KeyRange], ...]:
-        """The ranges that such keys lie in, each with the API version of its requests."""
+        """The key ranges that can hold this data, each with the API version for its requests."""
         if self.api_version != API_V2:
-            # V1 with TTL has requests of V1.
+            # V1TTL uses V1 requests.
             return ((API_V1, KeyRange(b"", b"")),)
         return _V2_RAW if self.is_raw else _V2_TXN
 
 
-# API V2 parts its keys by their first byte; those of TiDB are asked for as V1 has them.
+# API V2 separates key modes by the first byte. TiDB's keys are still accessed with V1 requests.
 _V2_RAW = ((API_V2, KeyRange(b"r", b"s")),)
 _V2_TXN = (
     (API_V1, KeyRange(b"m", b"n")),
@@ -68,9 +71,9 @@ _V2_TXN = (
 
 
 class Reader(Struct, frozen=True):
-    """Reads pairs through the cluster, as the clients that such data is for do.
+    """Reads key-value pairs from a running cluster, as a normal TiKV client would.
 
-    They are as of `ts`; raw ones as they are now.
+    Transactional data is read as of `ts`. RawKV data is read in its current state.
     """
 
     layout: Layout
@@ -78,7 +81,10 @@ class Reader(Struct, frozen=True):
     ts: int
 
     def pairs(self, start: bytes, end: bytes) -> Pairs:
-        """The pairs of the raw user keys `[start, end)`, in order; an empty end is infinity."""
+        """Yield the key-value pairs in `[start, end)` in key order.
+
+        The bounds are raw user keys, and an empty `end` means no upper bound.
+        """
         layout = self.layout
         family = layout.family if layout.has_plain_keys else ""
         for api_version, mode in layout.modes:
@@ -91,70 +97,76 @@ class Reader(Struct, frozen=True):
 
 
 def windows_of(plan: RestorePlan) -> tuple[KeyRange, ...]:
-    """The raw user keys that a plan's files are for, joined where they touch."""
+    """Return the raw user key ranges of a restore plan's files, with adjacent ranges joined."""
     return KeySet.of(planned.keys for planned in plan.files).ranges
 
 
 def check_clock(pd: PdClient, end_ts: int) -> None:
-    """Raise UsageError unless the cluster's clock is beyond the backup's end."""
+    """Raise UsageError unless the cluster's current TSO is later than the backup timestamp."""
     now = pd.tso()
     if now <= end_ts:
         raise UsageError(
-            f"the cluster's clock is at {now} ({format_ts(now)}), before the backup's end at "
-            f"{end_ts} ({format_ts(end_ts)}), so its data would not be seen; wait, or set PD's "
-            "clock forward (POST /pd/api/v1/admin/reset-ts)"
+            f"cannot restore: the cluster's clock is at {now} ({format_ts(now)}), before the "
+            f"backup's end at {end_ts} ({format_ts(end_ts)}), so the restored data would be "
+            "invisible. Wait until that time, or advance PD's TSO (POST "
+            "/pd/api/v1/admin/reset-ts)"
         )
 
 
 def check_layout(pd: PdClient, layout: Layout) -> None:
-    """Raise UsageError unless the cluster lays out keys and values as the backup does.
+    """Raise UsageError unless the cluster uses the same API version as the backup.
 
-    TiKV takes some files of another layout in, and dies whenever it reads them.
+    TiKV ingests some files of another API version, and then crashes whenever it reads them.
     """
     found, expected = api_version_of(pd), layout.api_version
     if found == expected or (found is None and not layout.is_raw):
         return
-    its = (
-        "the cluster's TiKV is too old to tell its own"
+    cluster_api = (
+        "the cluster's TiKV is too old to report its API version"
         if found is None
-        else f"the cluster is one of API {API_NAMES[found]}"
+        else f"the cluster uses API {API_NAMES[found]}"
     )
-    settings = "true" if expected else "false"
+    enable_ttl = "true" if expected else "false"
     raise UsageError(
-        f"the backup has keys of API {API_NAMES[expected]}, and {its}; restore it into a cluster "
-        f"with storage.api-version = {2 if expected == API_V2 else 1} and storage.enable-ttl = "
-        f"{settings}"
+        f"cannot restore: the backup uses API {API_NAMES[expected]}, but {cluster_api}. Restore "
+        f"it into a cluster with storage.api-version = {2 if expected == API_V2 else 1} and "
+        f"storage.enable-ttl = {enable_ttl}"
     )
 
 
 def check_empty(
     pd: PdClient, stores: StoreClient, layout: Layout, windows: Sequence[KeyRange]
 ) -> None:
-    """Raise UsageError if the cluster holds any of the keys, or, of V1, a trace of deleted ones."""
+    """Raise UsageError if the cluster has data in any of the key ranges.
+
+    For transactional API V1 data, the MVCC records of deleted keys also count as data.
+    """
     reader = Reader(layout, pd, pd.tso())
     for keys in windows:
         for key, _ in reader.pairs(keys.start_key, keys.end_key):
-            raise _not_empty(f"holds key {key.hex().upper()} already")
+            raise _not_empty(f"already contains key {key.hex().upper()}")
         if layout.is_raw or layout.api_version == API_V2:
             continue
         start, end = stores.region_key(keys.start_key), stores.region_key(keys.end_key)
         for key, value in raw_pairs(StoreClient(pd, is_raw=True), WRITE, start, end):
             if parse_write(value).write_type in (PUT, DELETE):
                 committed = key[:-TS_SIZE].hex().upper()
-                raise _not_empty(f"has a commit of key {committed}, deleted since")
+                raise _not_empty(f"still has MVCC versions of deleted key {committed}")
 
 
 def _not_empty(what: str) -> UsageError:
     return UsageError(
-        f"the cluster {what}; choose other keys with --start-key and --end-key, or let what is "
-        "there stay with --into-nonempty: what is newer than the backup hides it"
+        f"cannot restore into a key range that is not empty: the cluster {what}. Choose another "
+        "range with --start-key and --end-key, or pass --into-nonempty to keep the existing data "
+        "(versions newer than the backup will hide the restored ones)"
     )
 
 
 def borders_of(plan: RestorePlan, region_size: int) -> list[bytes]:
-    """Raw user keys at which regions should begin: borders of files, `region_size` bytes apart.
+    """Return raw user keys at which to split Regions, about `region_size` bytes apart.
 
-    Of the chain's oldest backup, which has most of the data.
+    The split keys are file boundaries of the oldest backup in the chain, which has most of the
+    data.
     """
     oldest = plan.chain[0].name
     files = sorted(

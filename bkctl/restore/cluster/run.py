@@ -1,17 +1,17 @@
-"""Restores a backup, or a chain of them, into a living cluster, by TiKV's import service.
+"""Restores a backup chain into a running cluster through TiKV's import service.
 
-1. plan      which backups, and which of their files, whole or in part
-2. check     the cluster's clock, its API version, that no TiDB there would find rows in other
-             tables, and that it holds nothing of the keys
+1. plan      select the backups, their files, and the key range needed from each file
+2. check     check the cluster's TSO and API version, that no table IDs collide, and that the key
+             ranges are empty
 3. settings  resource groups and placement rules are created in PD, so that Regions are placed
              correctly from the start
-4. split     regions begin at borders of the backup's files, and are spread over the stores
-5. load      backup by backup, oldest first, and of each `default` before `write`, so that no value
-             is missing to whoever reads meanwhile
+4. split     split Regions at the backup's file boundaries, and scatter them across the stores
+5. load      ingest the backups oldest first, each with `default` before `write`, so that a
+             concurrent reader never finds a write record without its value
 6. TTL       with `disable_ttl`: TTL is turned off in the restored schemas
-7. read back with `read_back`: what the cluster now shows against what the files say
+7. read back with `read_back`: compare the cluster's data with the backup
 
-Whatever ends it, stores are left in their normal mode and PD's schedulers on.
+Even after a failure, the stores return to normal mode and PD's schedulers are resumed.
 """
 
 from __future__ import annotations
@@ -74,12 +74,12 @@ Warn = Callable[[str], None]
 
 
 class ClusterRequest(Struct, frozen=True):
-    """What to restore, and into which cluster; `what.target` means nothing here.
+    """The options of a restore into a running cluster; `what.target` is ignored.
 
-    `pd` is as `PdClient` takes it. With `resume` an unfinished run goes on. Regions get about
-    `region_size` bytes each; one that refuses data is tried again for `deadline` seconds.
-    `rate_limit` is in bytes of files a second, however many stores they go to. With
-    `disable_ttl`, TiDB's tables are restored with TTL_ENABLE='OFF'.
+    `pd` is the PD address, as passed to `PdClient`. `resume` continues an interrupted restore.
+    Regions are split to about `region_size` bytes, and a Region that rejects data is retried for
+    `deadline` seconds. `rate_limit` is in file bytes per second, regardless of the number of
+    replicas. With `disable_ttl`, TiDB's tables are restored with TTL_ENABLE='OFF'.
     """
 
     what: RestoreRequest
@@ -98,9 +98,9 @@ class ClusterRequest(Struct, frozen=True):
 def loader_for(
     request: ClusterRequest, stores: StoreClient, layout: Layout, folder: Path
 ) -> Loader:
-    """What puts files of this layout into the cluster, no faster than asked for.
+    """Create a `Loader` that ingests SST files into the cluster within the request's rate limit.
 
-    `folder` is a private one, which lasts as long.
+    `folder` is a private directory that must exist for as long as the loader is used.
     """
     rate = request.rate_limit
     take = TokenBucket(RateLimit(rate, folder / "rate")).take if rate else lambda size: None
@@ -109,11 +109,12 @@ def loader_for(
 
 
 class ClusterResult(Struct, frozen=True):
-    """How it went; with `findings` the backup is damaged, and the restore was broken off.
+    """The outcome of a restore into a cluster.
 
-    `regions` are those there are for the keys, `borders` where further ones are to begin;
-    `taken_up` counts files that an earlier run had restored. `differences` are what was read back
-    and is not as the backup says. `settings` is None unless TiDB's meta keys are restored.
+    If there are `findings`, the backup is corrupt and the restore was aborted. `regions` counts the
+    Regions that already covered the keys, `borders` the new split keys, and `taken_up` the files
+    that an earlier run had restored. `differences` are the ranges that did not match the backup
+    when read back. `settings` is None unless TiDB's meta keys are restored.
     """
 
     plan: RestorePlan
@@ -134,11 +135,12 @@ class ClusterResult(Struct, frozen=True):
 
 
 def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
-    """Find out what `restore_into_cluster` would do; both are asked, and nothing is changed.
+    """Return the result of a dry run of `restore_into_cluster`.
 
-    Raises as that does.
+    The repository and the cluster are read but not changed. The same errors are raised as for a
+    real restore.
     """
-    begun = time.monotonic()
+    started_at = time.monotonic()
     with open_storage(request.what.storage) as storage:
         plan = make_restore_plan(request.what, storage)
         if plan.findings:
@@ -148,20 +150,21 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             with Journal(pd.cluster_id, plan) as journal:
                 run.check(journal)
                 settings = run.restore_settings(dry_run=True)
-                return replace(run.result(journal, begun), settings=settings)
+                return replace(run.result(journal, started_at), settings=settings)
 
 
 def restore_into_cluster(
     request: ClusterRequest, warn: Warn, advance: Advance = lambda progress: None
 ) -> ClusterResult:
-    """Restore into the cluster of `request.pd`, which shows all of it when this returns.
+    """Restore a backup chain into the cluster at `request.pd`, and return the outcome.
 
-    Damage, differences and settings that PD did not accept are in the result. Raises UsageError
-    before anything is changed, and ClusterError if the cluster does not accept the data: what was
-    restored stays, and `resume` continues from there. `warn` receives problems that only cost time.
+    Corruption, read-back differences and settings that PD rejected are reported in the result.
+    Raise UsageError before anything is changed, or ClusterError if the cluster rejects the data;
+    the data ingested so far then stays, and `resume` continues from there. `warn` receives problems
+    that only slow the restore down.
     """
-    begun = time.monotonic()
-    # Processes are forked before there is a channel, or a thread.
+    started_at = time.monotonic()
+    # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
         inspection = stack.enter_context(
             Inspection(request.what.jobs if request.what.verify else 0)
@@ -182,9 +185,12 @@ def restore_into_cluster(
                 run.make_regions()
                 findings = run.load(folder, inspection, journal, advance)
         except BaseException:
-            warn("what was restored until now stays in the cluster; --resume goes on from there")
+            warn(
+                "the restore did not finish; the data restored so far stays in the cluster. "
+                "Repeat the command with --resume to continue"
+            )
             raise
-        result = run.result(journal, begun, findings)
+        result = run.result(journal, started_at, findings)
         if findings:
             return result
         run.check_again()
@@ -198,11 +204,11 @@ def restore_into_cluster(
             # The journal is kept after a failure, so that `resume` can try the settings again.
             if not result.has_failed_settings:
                 journal.finish()
-        return replace(result, seconds=round(time.monotonic() - begun, 3))
+        return replace(result, seconds=round(time.monotonic() - started_at, 3))
 
 
 class _ClusterRestore:
-    """One restore: a plan, and the cluster it is for."""
+    """Runs the steps of one restore plan against one cluster."""
 
     def __init__(
         self, request: ClusterRequest, plan: RestorePlan, storage: Storage, pd: PdClient, warn: Warn
@@ -236,7 +242,7 @@ class _ClusterRestore:
             )
 
     def check(self, journal: Journal) -> None:
-        """Raise UsageError unless the plan's data may go into the cluster."""
+        """Raise UsageError unless the planned data can safely be restored into the cluster."""
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
         self._table_ids.check(self._pd, self._layout)
@@ -251,9 +257,10 @@ class _ClusterRestore:
         if self._request.resume:
             if not journal.is_begun:
                 raise UsageError(
-                    "no unfinished restore of this backup to this cluster is known here "
-                    f"({journal.path}); name the backup if there is a newer one since, or leave "
-                    "--resume out"
+                    "cannot resume: no unfinished restore of this backup into this cluster is "
+                    f"recorded on this machine (checkpoint {journal.path}). If a newer backup has "
+                    "been taken since, specify the original backup by name; otherwise omit "
+                    "--resume"
                 )
             return
         if self._request.into_nonempty:
@@ -263,12 +270,12 @@ class _ClusterRestore:
         except UsageError as e:
             if journal.is_begun:
                 raise UsageError(
-                    f"{e}. An earlier run of this restore was not finished: go on with --resume"
+                    f"{e}. An earlier run of this restore did not finish: continue it with --resume"
                 ) from None
             raise
 
     def check_again(self) -> None:
-        """Raise ClusterError if the cluster became another one while it was written to."""
+        """Raise ClusterError if a TiDB started in the cluster during the restore."""
         self._table_ids.check_again(self._pd, self._layout)
 
     def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
@@ -281,9 +288,11 @@ class _ClusterRestore:
             self._settings.disable_ttl(self._layout)
 
     def result(
-        self, journal: Journal, begun: float, findings: tuple[Finding, ...] = ()
+        self, journal: Journal, started_at: float, findings: tuple[Finding, ...] = ()
     ) -> ClusterResult:
-        """What there is to tell."""
+        """Return the plan with its Region, split key and resumed file counts,
+        and the elapsed time.
+        """
         return ClusterResult(
             self._plan,
             self._pd.cluster_id,
@@ -291,24 +300,27 @@ class _ClusterRestore:
             len(self._regions),
             len(self._borders),
             sum(map(journal.has, self._plan.files)),
-            seconds=round(time.monotonic() - begun, 3),
+            seconds=round(time.monotonic() - started_at, 3),
         )
 
     def undisturbed(self) -> AbstractContextManager[None]:
-        """Within the block PD leaves regions alone, and stores are ready for much data."""
+        """Return a context manager that pauses PD's schedulers and enables TiKV's import mode."""
         request = self._request
         return undisturbed(self._stores, request.pd, request.tls, self._windows, self._warn)
 
     def make_regions(self) -> None:
-        """Split regions where the plan has borders, and have them spread."""
+        """Split Regions at the planned keys, and scatter the new Regions across the stores."""
         if self._borders:
-            made = split_regions(self._stores, self._borders)
-            scatter_regions(self._stores, made, self._warn)
+            new_regions = split_regions(self._stores, self._borders)
+            scatter_regions(self._stores, new_regions, self._warn)
 
     def load(
         self, folder: Path, inspection: Inspection, journal: Journal, advance: Advance
     ) -> tuple[Finding, ...]:
-        """Put all files into the cluster that are not there yet; what is wrong with them, if so."""
+        """Fetch, check and ingest the files that the checkpoint does not list yet.
+
+        Stop at the first batch with corrupt files and return its findings; return () on success.
+        """
         request, jobs = self._request, self._request.what.jobs
         loader = loader_for(request, self._stores, self._layout, folder)
         tally = FetchCounter(len(self._plan.files), self._plan.size, advance)
@@ -328,13 +340,13 @@ class _ClusterRestore:
 
         loading: list[Future[PlannedFile]] = []
         with self._pd.threads(jobs, "load") as threads:
-            # The last, empty one waits for what is on its way.
+            # The final empty batch waits for the files that are still in flight.
             for batch in (*_batches(todo, jobs * _FILES_PER_JOB), ()):
                 ready = inspection.look_through(self._fetch(batch, folder), lambda file: None)
                 findings = tuple(file.finding for file in ready if file.finding is not None)
                 if findings:
                     return findings
-                # While a batch is on its way, the next one is fetched.
+                # The next batch is fetched while this one is being ingested.
                 for future in loading:
                     tally.add(future.result())
                 loading = [threads.submit(load_one, file) for file in ready]
@@ -349,7 +361,7 @@ class _ClusterRestore:
         return fetcher.fetch_all(files, what.jobs)
 
     def read_back(self, result: ClusterResult) -> ClusterResult:
-        """Compare what the cluster shows with what the backup says."""
+        """Compare the cluster's data with the backup, and return `result` with the differences."""
         what, now = self._request.what, self._pd.tso()
         reader = Reader(self._layout, self._pd, self._plan.end_ts or now)
         chain = open_chain(self._storage, self._plan.chain[-1].name, cipher=what.cipher)
@@ -366,7 +378,10 @@ class _ClusterRestore:
 
 
 def _batches(files: Iterable[PlannedFile], size: int) -> Iterator[Sequence[PlannedFile]]:
-    """So many files at a time, never of two backups or families: what comes later waits for all."""
+    """Yield batches of up to `size` files, each from one backup and one column family.
+
+    A batch is ingested only after the previous one, which preserves the order between them.
+    """
 
     def group(planned: PlannedFile) -> tuple[str, str]:
         return planned.shown_name.split("/", 1)[0], planned.family

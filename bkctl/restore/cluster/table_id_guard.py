@@ -1,9 +1,9 @@
-"""Keeps restored rows out of the reach of tables that they are not of.
+"""Prevents restored rows from appearing in unrelated tables that have the same table ID.
 
-TiDB finds rows by the id of their table alone, and each cluster counts ids for itself, from 1 on,
-under the key NextGlobalID. So rows may come only to where ids mean what they meant when the backup
-was taken: into a cluster in which no TiDB has started yet, with that counter and all schemas; or
-beside the same schemas, as long as they are as an earlier restore left them.
+TiDB finds rows by table ID alone, and each cluster allocates its own IDs, starting at 1, from the
+meta key NextGlobalID. Rows can therefore be restored only where the IDs mean the same as in the
+backup: into a cluster in which TiDB has never started, together with that counter and all schemas;
+or into a cluster that has the same schemas, unchanged since an earlier restore.
 """
 
 from __future__ import annotations
@@ -33,19 +33,22 @@ if TYPE_CHECKING:
 
 _COUNTER = string_key(b"NextGlobalID")
 _COUNTER_ALONE = KeyRange(_COUNTER, _COUNTER + b"\0")
-# No text is among them: behind the `t` comes a byte of 80 or more.
+# This range has no text keys: the byte after `t` is 0x80 or higher.
 _ROWS = KeyRange(table_prefix(0), table_prefix((1 << 63) - 1))
 _COUNTED = KeySet.of([KeyRange(SCHEMAS, SCHEMAS_END), _ROWS])
 OF_TIDB = KeySet.of([KeyRange(META, META_END), _ROWS])
-_BY_TIDB = "with --tidb HOST:PORT, tables come under new ids (docs/undo.md)"
+_BY_TIDB = (
+    "to restore tables under new IDs into a running TiDB, use --tidb HOST:PORT (docs/undo.md)"
+)
 
 
 class TableIds(Struct, frozen=True):
-    """What a plan has of a TiDB: any key that one might read, and any that has a table's id.
+    """Describes the TiDB data in a restore plan, to detect table ID collisions.
 
-    `counted_at` are the commits (TSOs) of NextGlobalID that its backups have, oldest first;
-    `has_counter` tells that it is restored, too. `is_foreign` says that ids were given out by a
-    counter that the backups may not have.
+    `has_any` means that the plan has keys that TiDB might read, and `has_ids` that some of them
+    contain table IDs. `counted_at` lists the commit timestamps of NextGlobalID in the backups,
+    oldest first; `has_counter` means that this key is restored too. `is_foreign` means that the IDs
+    may come from a counter that is not in the backups.
     """
 
     has_any: bool
@@ -57,7 +60,9 @@ class TableIds(Struct, frozen=True):
 
     @classmethod
     def of(cls, plan: RestorePlan, storage: Storage, cipher: Cipher | None) -> TableIds:
-        """Read it out of the backups; raises CorruptionError, StorageError."""
+        """Read this information from the plan's backups; may raise
+        CorruptionError or StorageError.
+        """
         if plan.chain[-1].facts.mode == "raw":
             return cls(False, False, False, (), False, plan.end_ts)
         backups = []
@@ -80,14 +85,16 @@ class TableIds(Struct, frozen=True):
         )
 
     def check(self, pd: PdClient, layout: Layout) -> None:
-        """Raise UsageError if a TiDB of the cluster would show the rows in other tables."""
+        """Raise UsageError if the restored rows would appear in unrelated tables of the cluster."""
         if problem := self._problem(pd, layout):
             raise UsageError(problem)
 
     def check_again(self, pd: PdClient, layout: Layout) -> None:
-        """Raise ClusterError if a TiDB has started while the rows came."""
+        """Raise ClusterError if a TiDB started in the cluster during the restore."""
         if problem := self._problem(pd, layout):
-            raise ClusterError(f"while data was restored, {problem}; the cluster must be made anew")
+            raise ClusterError(
+                f"the cluster changed during the restore and must be re-created: {problem}"
+            )
 
     def _problem(self, pd: PdClient, layout: Layout) -> str:
         if not self.has_any:
@@ -97,46 +104,47 @@ class TableIds(Struct, frozen=True):
             if self._is_as_restored(pd, layout, now):
                 return ""
             return (
-                "TiDB's schemas are in the cluster already, and tables there have, or will get, "
-                "the ids of those in the backup, and so their rows; restore into a cluster in "
-                f"which TiDB has never started; {_BY_TIDB}"
+                "TiDB's schemas are in the cluster already, so the backup's rows would appear in "
+                "existing or future tables with the same IDs. Restore into a cluster in which "
+                f"TiDB has never started; or, {_BY_TIDB}"
             )
         is_of_tidb = self.counted_at or self.is_foreign
         if self.has_counter or not self.has_ids or not is_of_tidb:
             return ""
         instead = (
-            "restore the whole backup, or its keys from 6D to 6E before these; "
+            "restore the entire backup, or first restore the schemas with --start-key 6D "
+            "--end-key 6E; or, "
             if self.counted_at
             else ""
         )
         return (
-            "without TiDB's schemas, the backup's rows would show up in whatever tables get their "
-            f"ids next; {instead}{_BY_TIDB}"
+            "without TiDB's schemas, the backup's rows would appear in future tables that are "
+            f"assigned the same IDs; {instead}{_BY_TIDB}"
         )
 
     def _is_as_restored(self, pd: PdClient, layout: Layout, now: Reader) -> bool:
-        """Whether the cluster's schemas are the backups' own, and no TiDB has started with them."""
+        """Return whether the cluster has the backup's schemas and TiDB has not run since."""
         counter = counter_in(now)
         if not any(
             counter_in(Reader(layout, pd, ts)) == counter != counter_in(Reader(layout, pd, ts - 1))
             for ts in self.counted_at
         ):
             return False
-        then = Reader(layout, pd, self.end_ts)
-        return all([*now.pairs(*keys)] == [*then.pairs(*keys)] for keys in _settings(now))
+        at_backup = Reader(layout, pd, self.end_ts)
+        return all([*now.pairs(*keys)] == [*at_backup.pairs(*keys)] for keys in _settings(now))
 
 
 def counter_in(reader: Reader, keyspace: bytes = b"") -> bytes | None:
-    """What a TiDB of the cluster has counted ids up to; None if there never was any.
+    """Return the value of TiDB's NextGlobalID counter, or None if TiDB has never run.
 
-    `keyspace` is the prefix of a keyspace of API V2 that may have a TiDB of its own.
+    `keyspace` is the key prefix of an API V2 keyspace, which may have its own TiDB.
     """
     key = keyspace + _COUNTER
     return next((value for _, value in reader.pairs(key, key + b"\0")), None)
 
 
 def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
-    """Whether a chain without NextGlobalID would have it if there had been a TiDB."""
+    """Return whether the absence of NextGlobalID proves that the source cluster had no TiDB."""
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()
     covered = link_of(backup_dir, meta, report, oldest.facts.window).in_full
@@ -149,7 +157,7 @@ def _has_any(backup: BackupSnapshot, keys: KeySet) -> bool:
 
 
 def _settings(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """The keys of the table mysql.tidb, into which every TiDB writes once a minute."""
+    """Yield the key range of the table mysql.tidb, which a running TiDB updates every minute."""
     schemas = SchemaReader(reader.pairs)
     for database in schemas.databases:
         for table in schemas.tables(database) if database.name == "mysql" else ():

@@ -1,9 +1,9 @@
-"""Reads what was restored back through the cluster, and compares it with what the backup says.
+"""Reads restored data back from the cluster and compares it with the backup.
 
-Range by range, pairs are counted, with their bytes and the XOR of their CRC-64s (of user key and
-value), as backupmeta has them. Those totals are used where only the full backup has files for a
-range. Everywhere else the backups are read again: the totals of an incremental backup include its
-delete records, and RawKV pairs may have expired.
+For each key range it computes the totals that backupmeta records: the number of key-value pairs,
+their size, and the XOR of their CRC-64s (of user key and value). The totals in backupmeta are used
+where only the full backup has files for a range. Everywhere else the backups are read again: the
+totals of an incremental backup include its delete records, and RawKV pairs may have expired.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from bkctl.restore.cluster.preflight import Layout, Reader
 
 
 class Sums(Struct):
-    """Pairs, bytes of user keys and values, and the XOR of the pairs' CRC-64s."""
+    """The number, total size in bytes and XORed CRC-64 of a set of key-value pairs."""
 
     pairs: int = 0
     size: int = 0
     crc64xor: int = 0
 
     def add(self, key: bytes, value: bytes) -> None:
-        """Count one pair."""
+        """Add one key-value pair to the totals."""
         self.pairs += 1
         self.size += len(key) + len(value)
         self.crc64xor ^= crc64(key + value)
 
 
 class RangeDifference(Struct, frozen=True):
-    """Raw user keys of which the cluster shows something else than the backup has."""
+    """A key range whose totals in the cluster (`found`) differ from the backup's (`expected`)."""
 
     keys: KeyRange
     expected: Sums
@@ -43,17 +43,17 @@ class RangeDifference(Struct, frozen=True):
 
 
 class RestoredRange(Struct, frozen=True):
-    """Raw user keys, and the files that have some of them, oldest backup first."""
+    """A range of raw user keys and the backup files that overlap it, oldest backup first."""
 
     keys: KeyRange
     files: tuple[PlannedFile, ...]
 
 
 def segments_of(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
-    """The ranges between all borders of files, in order, each with its files; none without any."""
+    """Split the key space at all file boundaries, and yield each range that has files, in order."""
     starts = sorted(files, key=lambda planned: planned.keys.start_key)
     borders = sorted({key for each in files for key in (each.keys.start_key, each.keys.end_key)})
-    # The empty end is behind all keys.
+    # An empty end key sorts after all keys.
     is_open = any(not each.keys.end_key for each in files)
     if is_open:
         borders = [key for key in borders if key] + [b""]
@@ -74,7 +74,7 @@ def segments_of(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
 
 
 class ReadBack(Struct, frozen=True):
-    """Compares segments with the cluster; several threads may share it.
+    """Compares restored key ranges in the cluster with the backup; threads may share it.
 
     `now` is the Unix time, in seconds, at which RawKV expiry is evaluated. `full_backups` are the
     names of the chain's backups that are not incremental.
@@ -87,21 +87,21 @@ class ReadBack(Struct, frozen=True):
     full_backups: frozenset[str]
 
     def compare(self, segment: RestoredRange) -> tuple[int, RangeDifference | None]:
-        """How many pairs the cluster has, and where that is not as it should be, how so."""
+        """Return the number of key-value pairs in the cluster's range, and the mismatch if any."""
         found = Sums()
         for key, value in self.reader.pairs(segment.keys.start_key, segment.keys.end_key):
             found.add(key, value)
-        expected = self._told(segment) or self._counted(segment.keys)
+        expected = self._totals_from_backupmeta(segment) or self._totals_from_files(segment.keys)
         is_equal = found == expected
         return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
 
-    def _told(self, segment: RestoredRange) -> Sums | None:
+    def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
         """Return backupmeta's totals if they describe exactly the segment's visible pairs."""
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}
-        is_whole = all(each.window is None and each.keys == segment.keys for each in segment.files)
+        is_exact = all(each.window is None and each.keys == segment.keys for each in segment.files)
         may_expire = self.layout.is_raw and self.layout.api_version
-        if len(backups) != 1 or not backups <= self.full_backups or not is_whole or may_expire:
+        if len(backups) != 1 or not backups <= self.full_backups or not is_exact or may_expire:
             return None
         for planned in segment.files:
             sums.pairs += planned.file.total_kvs
@@ -109,8 +109,10 @@ class ReadBack(Struct, frozen=True):
             sums.crc64xor ^= planned.file.crc64xor
         return sums if sums.crc64xor or not sums.pairs else None
 
-    def _counted(self, keys: KeyRange) -> Sums:
-        """What the files themselves show as of the chain's end."""
+    def _totals_from_files(self, keys: KeyRange) -> Sums:
+        """Scan the backup files, and return the totals of the visible,
+        unexpired pairs in `keys`.
+        """
         sums = Sums()
         for found in self.chain.scan(keys.start_key, keys.end_key):
             if not 0 < found.expiry <= self.now:

@@ -1,12 +1,12 @@
-"""What a restored directory holds, written down in it, so that it can be brought up to date.
+"""Records the contents of a restored directory, so that `--update` can bring it up to date.
 
     bkctl-restore.txt
-      {"version": 1, "backups": [...], "start_key": ..., "end_key": ...}      the chain, the keys
-      NAME <tab> SIZE <tab> SHA256                                   each file of the directory
+      {"version": 1, "backups": [...], "start_key": ..., "end_key": ...}   backup chain, key range
+      NAME <tab> SIZE <tab> SHA256                                         one line per file
 
-Of an SST file that is a backup's, unchanged, the SHA-256 is that which backupmeta has; of one made
-for this directory it is empty. Of CURRENT and the MANIFEST it is their own: RocksDB writes neither
-unless the store is changed, or opened to be.
+An SST file copied unchanged from a backup has the SHA-256 from backupmeta; one generated for this
+directory has an empty SHA-256. CURRENT and the MANIFEST have the hash of their contents: RocksDB
+rewrites them only if the store is opened for writing.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ RECORD_NAME = "bkctl-restore.txt"
 _MAX_HEAD = 16 << 20
 _MAX_LINE = 1024
 _LOCK = "LOCK"
-# What RocksDB, and its library for Python, leave where they only read.
-_OF_READERS = re.compile(r"LOCK|LOG|LOG\.old\.\d+|rocksdict-config\.json")
+# Files that RocksDB and rocksdict create even when they open a store read-only.
+_READ_ONLY_ARTIFACTS = re.compile(r"LOCK|LOG|LOG\.old\.\d+|rocksdict-config\.json")
 _HASHED = re.compile(r"CURRENT|MANIFEST-\d+")
 _PIECE = 1 << 20
 
 
 class HeldBackup(Struct, frozen=True):
-    """A backup that a directory holds, by what tells it from others; timestamps are TSOs.
+    """Identifies a backup that was restored into a directory; timestamps are TSOs.
 
-    `sha256` is its backupmeta's: another one may have its name.
+    `sha256` is the hash of its backupmeta, because a different backup may later reuse the name.
     """
 
     name: str
@@ -57,7 +57,7 @@ class HeldBackup(Struct, frozen=True):
 
     @classmethod
     def of(cls, backup: BackupSummary) -> HeldBackup:
-        """What is noted of a backup in a repository."""
+        """Return the identifying fields of a backup in a repository."""
         facts = backup.facts
         return cls(
             backup.name,
@@ -70,14 +70,17 @@ class HeldBackup(Struct, frozen=True):
         )
 
     def is_of_same_data(self, other: HeldBackup) -> bool:
-        """Whether another one may take its place; earlier releases did not write the mode down."""
+        """Return whether `other` is a backup of the same cluster and store, in the same mode.
+
+        An empty mode matches any mode, because earlier releases did not record it.
+        """
         return (self.cluster_id, self.store_id) == (other.cluster_id, other.store_id) and (
             self.mode in ("", other.mode)
         )
 
 
 class Held(Struct, frozen=True):
-    """The chain that a directory holds, oldest first, and the raw user keys it was limited to."""
+    """The backup chain restored into a directory, oldest first, and the restored raw key range."""
 
     backups: tuple[HeldBackup, ...]
     start_key: Hex
@@ -94,17 +97,21 @@ class _HeldFile(Struct, frozen=True):
 
 
 class RestoredDirectory:
-    """A directory that a restore made, and nobody has written to since."""
+    """A directory that `bkctl restore` created and that has not been modified since."""
 
     def __init__(self, path: Path) -> None:
-        """Read its record, and look through its files; UsageError where it is not such a one."""
+        """Read the restore record and check the files against it; raise
+        UsageError on a mismatch.
+        """
         self.path = path
         self.held, self._files = _read(path)
         with self.unchanged():
             pass
 
     def files(self) -> dict[bytes, Path]:
-        """Its files that are a backup's, by the SHA-256 that backupmeta has for them."""
+        """Return the SST files copied unchanged from backups, keyed by their
+        SHA-256 in backupmeta.
+        """
         return {
             bytes.fromhex(file.sha256): self.path / name
             for name, file in self._files.items()
@@ -113,20 +120,21 @@ class RestoredDirectory:
 
     @contextmanager
     def unchanged(self) -> Iterator[None]:
-        """Within the block, RocksDB opens it for reading only, and it is as the restore left it.
+        """Hold RocksDB's LOCK file, so that no process can open the directory for writing.
 
-        Raises UsageError where it is not, or is open in another process that may write to it. The
-        lock is the one that RocksDB itself takes.
+        Raise UsageError if the directory has changed since it was restored, or if another process
+        has it open for writing.
         """
         lock = self._lock()
         try:
             try:
-                what = _first_change(self.path, self._files)
+                change = _first_change(self.path, self._files)
             except OSError as e:
-                what = f"{e.filename} cannot be read ({reason_of(e)})"
-            if what:
+                change = f"{e.filename} cannot be read ({reason_of(e)})"
+            if change:
                 raise UsageError(
-                    f"{self.path} was changed since it was restored: {what}; give another --to"
+                    f"{self.path} was changed since it was restored, so it cannot be updated: "
+                    f"{change}. Restore into a new directory with --to"
                 )
             yield
         finally:
@@ -136,31 +144,36 @@ class RestoredDirectory:
         try:
             lock = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         except OSError as e:
-            raise UsageError(f"{self.path}/{_LOCK}: cannot be opened ({reason_of(e)})") from None
+            raise UsageError(
+                f"{self.path}/{_LOCK}: cannot open RocksDB's lock file: {reason_of(e)}"
+            ) from None
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(lock)
-            raise UsageError(f"{self.path} is open in another process; end that first") from None
+            raise UsageError(
+                f"cannot update {self.path}: the directory is open in another process. Stop "
+                "that process first"
+            ) from None
         return lock
 
 
 def is_restored(path: Path) -> bool:
-    """Whether a directory has a record, be it sound or not."""
+    """Return whether a directory contains a restore record, valid or not."""
     return (path / RECORD_NAME).is_file()
 
 
 def write_record(db_dir: Path, held: Held, hashes: Mapping[int, bytes]) -> None:
-    """Write down what a finished store holds; durable when this returns.
+    """Write the restore record of a finished store, and sync it to disk.
 
-    `hashes` has the SHA-256 that backupmeta gives a file by the number of its inode.
+    `hashes` maps the inode number of an SST file to its SHA-256 in backupmeta.
     """
     head = encode({"version": 1, **asdict(held)})
     try:
         with (db_dir / RECORD_NAME).open("w", encoding="ascii") as record:
             record.write(head.decode() + "\n")
             for entry in sorted(os.scandir(db_dir), key=lambda entry: entry.name):
-                if entry.name == RECORD_NAME or _OF_READERS.fullmatch(entry.name):
+                if entry.name == RECORD_NAME or _READ_ONLY_ARTIFACTS.fullmatch(entry.name):
                     continue
                 status = entry.stat(follow_symlinks=False)
                 is_hashed = _HASHED.fullmatch(entry.name)
@@ -175,7 +188,8 @@ def write_record(db_dir: Path, held: Held, hashes: Mapping[int, bytes]) -> None:
             os.close(folder)
     except OSError as e:
         raise StorageError(
-            f"{e.filename or db_dir}: cannot be written ({reason_of(e)}); check space there"
+            f"{e.filename or db_dir}: cannot write the restore record: {reason_of(e)}. Check the "
+            "free space on that file system"
         ) from None
 
 
@@ -193,32 +207,35 @@ def _read(path: Path) -> tuple[Held, dict[str, _HeldFile]]:
                 files[name] = _HeldFile(int(size), sha256)
     except FileNotFoundError:
         raise UsageError(
-            f"{path} is no directory that bkctl restore made; give another --to"
+            f"cannot update {path}: the directory was not created by bkctl restore ({RECORD_NAME} "
+            "is missing). Restore into a new directory with --to"
         ) from None
     except OSError as e:
-        raise UsageError(f"{path}/{RECORD_NAME}: cannot be read ({reason_of(e)})") from None
+        raise UsageError(
+            f"{path}/{RECORD_NAME}: cannot read the restore record: {reason_of(e)}"
+        ) from None
     except ValueError:
         raise UsageError(
-            f"{path}/{RECORD_NAME} is damaged, so that nobody knows what the directory holds; "
-            "give another --to"
+            f"{path}/{RECORD_NAME} is corrupt, so the contents of the directory are unknown and "
+            "it cannot be updated. Restore into a new directory with --to"
         ) from None
     return held, files
 
 
 def _first_change(path: Path, files: Mapping[str, _HeldFile]) -> str:
-    """What is not as recorded, and matters to who reads the directory; empty if all is."""
+    """Describe the first difference between the directory and its record, or return ""."""
     found = {RECORD_NAME}
     for entry in os.scandir(path):
         known = files.get(entry.name)
         if known is None:
-            if entry.name != RECORD_NAME and not _OF_READERS.fullmatch(entry.name):
+            if entry.name != RECORD_NAME and not _READ_ONLY_ARTIFACTS.fullmatch(entry.name):
                 return f"{entry.name!a} is new"
         elif not entry.is_file(follow_symlinks=False):
-            return f"{entry.name} is no file any more"
+            return f"{entry.name} is no longer a regular file"
         elif entry.stat(follow_symlinks=False).st_size != known.size:
-            return f"{entry.name} has another size"
+            return f"{entry.name} has a different size"
         elif _HASHED.fullmatch(entry.name) and _hash(Path(entry)).hex() != known.sha256:
-            return f"{entry.name} has other content"
+            return f"{entry.name} has different contents"
         found.add(entry.name)
     missing: Sequence[str] = sorted(files.keys() - found)
     return f"{missing[0]} is missing" if missing else ""

@@ -1,12 +1,13 @@
-"""Restores a backup, or a chain of them, into a new RocksDB directory.
+"""Restores a backup chain into a new RocksDB directory.
 
-1. plan     which backups, and which of their files, whole or in part
-2. fetch    all files that are not at hand, into a folder beside the target; verify and look through
-3. ingest   backup by backup, oldest first, into a new store there
-4. publish  one step; until then the target is as it was. What was fetched outlives a failure
+1. plan     select the backups, their files, and the key range needed from each file
+2. fetch    fetch the missing files into a temporary directory next to the target, and check them
+3. ingest   ingest the backups, oldest first, into a new store in the temporary directory
+4. publish  atomically rename the store to the target, which is unchanged until then
 
-An older restore is brought up to date the same way: its files are at hand, and the new store, which
-is like one made from nothing, changes places with it.
+Fetched files are kept after a failure, for the next attempt. `--update` works the same way: it
+reuses the files of the earlier restore, builds a complete new store, and atomically exchanges the
+two directories.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ from bkctl.storage.url import StorageSpec, open_storage
 
 
 class RestoreResult(Struct, frozen=True):
-    """How a restore went; with `findings` nothing was restored, and the target is as it was.
+    """The outcome of a restore into a directory; with `findings`, the target is unchanged.
 
-    `counts` says how many files came in which way; none did if the target held all of it already.
+    `counts` has the number of files obtained by each method. All counts are 0 if the target was
+    already up to date.
     """
 
     plan: RestorePlan
@@ -51,10 +53,10 @@ class RestoreResult(Struct, frozen=True):
 
 
 def plan_restore(request: RestoreRequest) -> RestorePlan:
-    """Find out what a restore would do, without reading a data file.
+    """Return the plan for a restore into a directory, without reading any data file.
 
-    Raises UsageError for a target, a backup or keys that cannot be, StorageError where the
-    repository fails.
+    Raise UsageError for an invalid target, backup or key range, and StorageError if the repository
+    cannot be read.
     """
     target = check_target(request, _local_root(request.storage))
     with open_storage(request.storage) as storage:
@@ -66,13 +68,14 @@ def restore(
     advance: Advance = lambda progress: None,
     notify: Callable[[str], None] = lambda message: None,
 ) -> RestoreResult:
-    """Restore into `request.target`, which is there and durable when this returns without findings.
+    """Restore a backup chain into the directory `request.target`, and return the outcome.
 
-    Damage is in the result. Raises UsageError before anything is started, StorageError where the
-    repository or the target fails. Whatever ends it early, the target is as it was; what was
-    fetched may stay beside it for the next restore to the same place, which `notify` is told.
+    Corruption is reported in the result's findings; without findings, the directory is complete and
+    synced to disk. Raise UsageError before anything is started, and StorageError if the repository
+    or the target fails. After any failure the target is unchanged. Fetched files may be kept next
+    to it for the next attempt, and `notify` then receives a message about them.
     """
-    begun = time.monotonic()
+    started_at = time.monotonic()
     target = check_target(request, _local_root(request.storage))
     with (
         Workshop(request.jobs if request.verify else 0) as workshop,
@@ -93,7 +96,7 @@ def restore(
                         write_record(folder.path / "db", held_by(plan, request), hashes)
                     publish(folder.path / "db", target)
                     folder.close()
-    seconds = round(time.monotonic() - begun, 3)
+    seconds = round(time.monotonic() - started_at, 3)
     return RestoreResult(plan, target.path, findings, tuple(counts.items()), seconds)
 
 
@@ -141,7 +144,10 @@ def _fetch(
 
 
 def _hashes_by_inode(ready: Iterable[ReadyFile]) -> dict[int, bytes]:
-    """The hashes of files that are taken whole; a store has them under names of its own."""
+    """Map inode numbers to SHA-256 for the files that are ingested unchanged.
+
+    Inodes identify them because RocksDB renames the files that it ingests.
+    """
     return {
         file.path.stat().st_ino: file.planned.file.sha256
         for file in ready

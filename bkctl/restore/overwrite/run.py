@@ -1,12 +1,12 @@
-"""Puts keys of a living cluster back as a backup has them, by writes of now: an undo.
+"""Resets keys of a running cluster to their values in a backup, with a new commit timestamp.
 
-1. scope    which keys: none of TiDB's schemas, and only tables that are laid out as they were
-2. compare  the backup and what the cluster shows, both read in order; what is equal stays
-3. write    few changes in one transaction; many as SST files, which nobody else may be writing to;
-            raw pairs as clients write them
-4. compare  again, where writers could have come between
+1. scope    select the keys: no TiDB meta keys, and only tables whose schema is unchanged
+2. compare  scan the backup and the cluster in key order; equal key-value pairs are left alone
+3. write    commit a small change set in one transaction; ingest a large one as SST files, during
+            which other clients must not write to the keys; write RawKV data as a client would
+4. compare  compare again if other clients could have written concurrently
 
-Nothing has to be undone after a run that was cut off: the next one finds less to write.
+An interrupted run needs no cleanup: the next run finds fewer differences to write.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from bkctl.tikv.tikv import StoreClient
 from bkctl.tikv.transaction import Transaction
 
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
-"""So much goes into one transaction."""
+"""The maximum number of keys and bytes in one transaction."""
 
 _RAW_KEYS, _RAW_BYTES = 1024, 1 << 20
 _LOCKS_SECONDS = 60.0
@@ -57,11 +57,11 @@ Warn = Callable[[str], None]
 
 
 class AsNewResult(Struct, frozen=True):
-    """What was put back, or would be.
+    """The outcome of `restore --as-new`, or of its dry run.
 
-    `counts` are of keys, as they were before. `tables` are those of TiDB, `commit_ts` is from when
-    on all shows; 0 where nothing was written, or raw pairs were. `uncovered` are keys that were
-    asked for and that the backup does not know: they stay as they are.
+    `counts` classifies the keys as they were before the restore. `tables` names the affected TiDB
+    tables. All changes are visible from `commit_ts` on; it is 0 if nothing was written, and for
+    RawKV. `uncovered` are requested keys that the backup does not cover, which are left unchanged.
     """
 
     cluster_id: int
@@ -81,12 +81,13 @@ def put_back(
     *,
     dry_run: bool = False,
 ) -> AsNewResult:
-    """Make the keys of `request.what` in the cluster as the backup has them; or only count them.
+    """Reset the requested keys in the cluster to their state in the backup.
 
-    Raises UsageError before anything is changed. ClusterError: where a transaction is enough
-    nothing was changed; else what was done until then stays, and doing it again goes on from there.
+    With `dry_run`, only count the differences. Raise UsageError before anything is changed. After a
+    ClusterError, a restore that fits in one transaction has changed nothing; a larger one keeps its
+    progress, and running it again continues from there.
     """
-    begun, what = time.monotonic(), request.what
+    started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
         storage = stack.enter_context(open_storage(what.storage))
         chain = open_chain(storage, what.name, what.at, store_id=what.store_id, cipher=what.cipher)
@@ -96,7 +97,10 @@ def put_back(
         pd = stack.enter_context(PdClient(request.pd, request.tls))
         hold = stack.enter_context(GcHold(LivingCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
-            warn(f"the backup is of cluster {chain.newest[1].cluster_id}, not {pd.cluster_id}")
+            warn(
+                f"the backup was taken from cluster {chain.newest[1].cluster_id}, but is "
+                f"being restored into cluster {pd.cluster_id}"
+            )
         run = _OverwriteRun(request, chain, pd, warn, advance)
         hold.begin(pd.cluster_id, 0, run.ts)
         commit_ts = run.write() if not dry_run else run.count()
@@ -108,29 +112,30 @@ def put_back(
             run.tables,
             run.uncovered,
             commit_ts,
-            round(time.monotonic() - begun, 3),
+            round(time.monotonic() - started_at, 3),
         )
 
 
 def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
-    """Raise UsageError unless a backup tells of every key whether it was there."""
+    """Raise UsageError if the backup is partial or has gaps in the requested key range."""
     what, name = request.what, chain.backups[-1]
     if chain.is_partial:
         raise UsageError(
-            f"backup {name} is partial: keys that its store had lost would be deleted; name another"
+            f"backup {name} is partial, so --as-new would delete the keys that are missing from "
+            "it. Specify a different backup"
         )
     asked = KeySet.of([KeyRange(what.start_key, what.end_key)])
     holes = [hole for hole in chain.coverage.holes if hole.keys & asked]
-    # Of tables all is needed, whatever is allowed.
+    # A table must be covered completely, even with --allow-gaps; that is checked per table.
     if holes and not what.allow_gaps and what.tables is None:
         raise UsageError(
-            f"backup {name} does not tell of all keys: {holes[0]}; name another, or leave those as "
-            "they are with --allow-gaps"
+            f"backup {name} does not cover all requested keys: {holes[0]}. Specify a different "
+            "backup, or pass --allow-gaps to leave those keys unchanged"
         )
 
 
 class _OverwriteRun:
-    """One undo: a chain of backups, and the cluster as it is from `ts` on."""
+    """Compares a backup chain with the cluster as of `ts`, and writes the differences."""
 
     def __init__(
         self,
@@ -152,7 +157,9 @@ class _OverwriteRun:
         if not meta.is_raw_kv:
             self._scope = scope_of(chain, self._reader(self.ts), window, what.tables)
         elif what.tables is not None:
-            raise UsageError("the backup has raw pairs, and no tables; leave --filter out")
+            raise UsageError(
+                "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
+            )
         else:
             self._scope = OverwriteScope(asked & chain.coverage.whole)
         self.uncovered = asked - chain.coverage.whole if what.tables is None else NO_KEYS
@@ -161,7 +168,7 @@ class _OverwriteRun:
         self._passage = Passage(chain.files, self._scope.keys, advance)
 
     def count(self) -> int:
-        """Only compare."""
+        """Count the differences without writing; return 0, as there is no commit timestamp."""
         for part in self._parts():
             part.free_of_locks(self.ts)
             for _change in part.changes(self.ts, self.counts):
@@ -169,11 +176,11 @@ class _OverwriteRun:
         return 0
 
     def write(self) -> int:
-        """Put all back; the timestamp from which on it shows, 0 where there is none."""
+        """Write all differences, and return the highest commit timestamp, or 0 if there is none."""
         return max([self._write(part) for part in self._parts()], default=0)
 
     def _parts(self) -> Iterator[_Part]:
-        """What requests of one API version are for."""
+        """Yield the keys to restore, grouped by the API version that their requests need."""
         layout = self._layout
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
@@ -188,23 +195,25 @@ class _OverwriteRun:
         part.free_of_locks(self.ts)
         changes = part.changes(self.ts, counts)
         if self._layout.is_raw:
-            with self._staying():
+            with self._warn_if_interrupted():
                 part.write_raw(changes)
-            is_alone = not self._request.read_back
+            skips_recheck = not self._request.read_back
         else:
-            found = ((key, None if then is None else then.value) for key, then in changes)
-            few, is_alone = _first_of(found)
-            if not is_alone:
-                commit_ts = self._load(part, chained(few, found))
-            elif few:
-                commit_ts = self._commit(part, few)
+            found = ((key, None if saved is None else saved.value) for key, saved in changes)
+            first_changes, skips_recheck = _take_one_transaction(found)
+            if not skips_recheck:
+                commit_ts = self._load(part, chained(first_changes, found))
+            elif first_changes:
+                commit_ts = self._commit(part, first_changes)
         self.counts.add(counts)
-        if self._request.read_back or not is_alone:
+        if self._request.read_back or not skips_recheck:
             self._compare_again(part)
         return commit_ts
 
     def _compare_again(self, part: _Part) -> None:
-        """Raise ClusterError if others wrote to the keys, or changed tables, meanwhile."""
+        """Raise ClusterError if other clients wrote to the keys or altered the
+        tables concurrently.
+        """
         ts, left = self._pd.tso(), Counts()
         part.free_of_locks(ts)
         for _change in part.changes(ts, left):
@@ -212,56 +221,60 @@ class _OverwriteRun:
         self._scope.check(self._reader(ts))
         if left.different:
             raise ClusterError(
-                f"{left.different:,} keys are not as in the backup, as others wrote to them "
-                "meanwhile; let them rest, and run it again"
+                f"{left.different:,} keys still differ from the backup because other clients "
+                "wrote to them during the restore. Stop those writes, and run the command again"
             )
 
     @contextmanager
-    def _staying(self) -> Iterator[None]:
-        """Within the block, what is written stays if it is broken off."""
+    def _warn_if_interrupted(self) -> Iterator[None]:
+        """Warn that the data written so far stays in the cluster if the block raises."""
         try:
             yield
         except BaseException:
-            self._warn("what was put back until now stays; run it again to go on from there")
+            self._warn(
+                "the restore did not finish; the keys restored so far stay in the cluster. "
+                "Run the same command again to continue"
+            )
             raise
 
     def _commit(self, part: _Part, changes: Sequence[Change]) -> int:
-        """Write few changes, all at once."""
+        """Write the changes in one transaction, and return its commit timestamp."""
         transaction = Transaction(part.stores, self.ts, changes, self._request.what.jobs)
 
         def check(commit_ts: int) -> None:
-            # Whoever builds an index from then on meets the locks, and waits for them.
+            # An index build that starts after this point meets the locks and waits for them.
             self._scope.check(self._reader(commit_ts))
 
         try:
             transaction.prewrite()
-            with interrupts.handled_by(_pass_over):
+            with interrupts.handled_by(_ignore_signal):
                 return transaction.commit(check)
         except BaseException:
-            with interrupts.handled_by(_pass_over):
+            with interrupts.handled_by(_ignore_signal):
                 transaction.roll_back()
             raise
 
     def _load(self, part: _Part, changes: Iterator[Change]) -> int:
-        """Write many changes, a piece after the other, by files that regions take in."""
+        """Ingest the changes as batches of SST files, and return their commit timestamp."""
         request, jobs = self._request, self._request.what.jobs
-        stays = part.lock_in_the_way()
-        if stays is not None:
+        lock = part.lock_in_the_way()
+        if lock is not None:
             raise UsageError(
-                f"key {stays.key.hex().upper()} is locked since {stays.start_ts} ({stays.why}): "
-                "there is too much to put back for one transaction, so writers must rest meanwhile"
+                f"key {lock.key.hex().upper()} is locked since {lock.start_ts} ({lock.why}), and "
+                "the restore is too large for one transaction. Stop writes to the restored keys, "
+                "and run the command again"
             )
         ts = self._pd.tso()
         loading: deque[Future[None]] = deque()
         with (
-            self._staying(),
+            self._warn_if_interrupted(),
             PrivateFolder(_TEMPORARY, request.work_dir) as folder,
             self._pd.threads(jobs, "load") as threads,
         ):
             loader = loader_for(request, part.stores, self._layout, folder)
 
             def load(files: Sequence[RecordFile]) -> None:
-                # Of what comes in, TiKV makes regions only after a while.
+                # TiKV would split the Regions of ingested data only after a delay.
                 split_regions(part.stores, [_first_key(files[-1])])
                 loader.load_all(files)
 
@@ -275,7 +288,7 @@ class _OverwriteRun:
 
 
 class _Part(Struct, frozen=True):
-    """Keys of one kind, and what reads and writes them."""
+    """Reads and writes the restored keys that share one API version."""
 
     chain: ChainReader
     layout: Layout
@@ -285,13 +298,16 @@ class _Part(Struct, frozen=True):
     passage: Passage
 
     def changes(self, ts: int, counts: Counts) -> Iterator[tuple[bytes, Answer | None]]:
-        """What is not as in the backup, as of `ts`; see `differences`."""
+        """Yield the keys that differ between the backup and the cluster as of `ts`.
+
+        See `differences` for the format.
+        """
         now = Reader(self.layout, self.pd, ts)
         for keys in self.keys.ranges:
             pairs = now.pairs(keys.start_key, keys.end_key)
-            yield from differences(self._then(keys), pairs, counts)
+            yield from differences(self._scan_backup(keys), pairs, counts)
 
-    def _then(self, keys: KeyRange) -> Iterator[Answer]:
+    def _scan_backup(self, keys: KeyRange) -> Iterator[Answer]:
         seconds = time.time()
         for found in self.chain.scan(keys.start_key, keys.end_key):
             if found.key >= self.passage.next_key:
@@ -300,13 +316,13 @@ class _Part(Struct, frozen=True):
                 yield found
 
     def write_raw(self, changes: Iterator[tuple[bytes, Answer | None]]) -> None:
-        """Write raw pairs; each lives for as long as it still had to."""
+        """Write RawKV changes in batches; each key gets the remainder of its original TTL."""
         family = self.layout.family if self.layout.has_plain_keys else ""
         batch: list[RawChange] = []
         size = 0
-        for key, then in changes:
-            value = None if then is None else then.value
-            ttl = max(1, then.expiry - int(time.time())) if then and then.expiry else 0
+        for key, saved in changes:
+            value = None if saved is None else saved.value
+            ttl = max(1, saved.expiry - int(time.time())) if saved and saved.expiry else 0
             batch.append(RawChange(key, value, ttl))
             size += len(key) + len(value or b"")
             if size >= _RAW_BYTES or len(batch) >= _RAW_KEYS:
@@ -315,42 +331,46 @@ class _Part(Struct, frozen=True):
         write_raw(self.stores, family, batch)
 
     def free_of_locks(self, ts: int) -> None:
-        """Wait until nothing keeps the keys from being read as of `ts`; ClusterError in the end."""
+        """Wait until no transaction lock blocks a read at `ts`; raise ClusterError on timeout."""
         deadline = self.pd.deadline(_LOCKS_SECONDS)
-        while not self.layout.is_raw and (stays := self.lock_in_the_way(ts)) is not None:
-            deadline.wait(RetryCause.BUSY, str(stays))
+        while not self.layout.is_raw and (lock := self.lock_in_the_way(ts)) is not None:
+            deadline.wait(RetryCause.BUSY, str(lock))
 
     def lock_in_the_way(self, ts: int = MAX_TS) -> OpenLock | None:
-        """A lock up to `ts` whose transaction is alive; others are ended."""
+        """Resolve the locks up to `ts`, and return the first whose transaction is still running."""
         resolver = LockResolver(self.stores)
         found = (resolver.resolve(keys.start_key, keys.end_key, ts) for keys in self.keys.ranges)
         return next(filter(None, found), None)
 
 
-def _pass_over(signum: int, frame: object) -> None:
-    """A signal that comes too late, or to what ends by itself."""
+def _ignore_signal(signum: int, frame: object) -> None:
+    """Ignore a signal, so that it cannot interrupt a commit or rollback."""
 
 
-def _first_of(changes: Iterator[Change]) -> tuple[list[Change], bool]:
-    """So many changes as a transaction may have, and whether these are all."""
-    few: list[Change] = []
+def _take_one_transaction(changes: Iterator[Change]) -> tuple[list[Change], bool]:
+    """Take changes until a transaction's limit is exceeded; return them and whether all fit."""
+    taken: list[Change] = []
     size = 0
     for key, value in islice(changes, MOST_KEYS + 1):
-        few.append((key, value))
+        taken.append((key, value))
         size += len(key) + len(value or b"")
         if size > MOST_BYTES:
-            return few, False
-    return few, len(few) <= MOST_KEYS
+            return taken, False
+    return taken, len(taken) <= MOST_KEYS
 
 
 def _first_key(file: RecordFile) -> bytes:
-    """The first user key of a file."""
+    """Return the first raw user key of an SST file."""
     with FileReader(file.path) as reader:
         return split_versioned(next(SstReader(reader, file.path.name).entries(None))[0])[0]
 
 
 class Counts(Struct):
-    """Keys of the backup that the cluster lacks, has otherwise, and has; and those it has alone."""
+    """Key counts from comparing a backup with the cluster.
+
+    `missing` keys are only in the backup, and `surplus` keys only in the cluster. `changed` and
+    `equal` keys are in both.
+    """
 
     missing: int = 0
     changed: int = 0
@@ -359,11 +379,11 @@ class Counts(Struct):
 
     @property
     def different(self) -> int:
-        """All that are not as in the backup."""
+        """The number of keys that differ between the backup and the cluster."""
         return self.missing + self.changed + self.surplus
 
     def add(self, other: Counts) -> None:
-        """Count others, too."""
+        """Add the counts of `other` to these counts."""
         self.missing += other.missing
         self.changed += other.changed
         self.equal += other.equal
@@ -373,9 +393,10 @@ class Counts(Struct):
 def differences(
     then: Iterable[Answer], now: Iterable[tuple[bytes, bytes]], counts: Counts
 ) -> Iterator[tuple[bytes, Answer | None]]:
-    """Yield each key that is not as it was `then`, with what it was, or None if it was not there.
+    """Yield each key that differs, with its record in the backup, or None if it must be deleted.
 
-    Both are in order of keys. `counts` is right once all is read.
+    `then` has the backup's records and `now` the cluster's key-value pairs, both in key order.
+    `counts` is complete once the iterator is exhausted.
     """
     pairs = iter(now)
     key, value = next(pairs, (None, b""))

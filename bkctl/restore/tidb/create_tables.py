@@ -31,7 +31,7 @@ _IDS = 1 << 24
 _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1193, 3822
 _INVALID_QUERY = (1054, 1064, 1176)  # unknown column, syntax error, unknown index
 _NOT_SUPER = (1227, 8121)
-# Ways of creating tables that some versions of TiDB have to be asked for.
+# Session variables that some TiDB versions require for creating these kinds of tables.
 _ALLOWED = (
     "tidb_enable_list_partition",
     "tidb_enable_table_partition",
@@ -40,7 +40,7 @@ _ALLOWED = (
 
 
 class NewTables:
-    """The chosen tables in the target cluster.
+    """Creates, checks and renames the selected tables in the target cluster.
 
     By a table's new name, `left_out` has the reason why it is not restored, and `notes` has the
     differences between it and the table in the backup.
@@ -73,25 +73,27 @@ class NewTables:
         return self._temporary[chosen.new_name] if chosen.has_rows else chosen.new_name
 
     def check_rights(self) -> None:
-        """Raise UsageError for a user who could not have tables checked in the end."""
+        """Raise UsageError if the TiDB user is not allowed to run ADMIN CHECK TABLE."""
         try:
             self._sql.rows("ADMIN SHOW DDL")
         except SqlError as e:
             if e.code not in _NOT_SUPER:
                 raise
             raise UsageError(
-                f"{e}; ADMIN CHECK TABLE needs the privilege SUPER, so give a --tidb-user with it"
+                f"{e}; the restore runs ADMIN CHECK TABLE, which requires the SUPER privilege. "
+                "Specify a user that has it with --tidb-user"
             ) from None
 
     def check_absent(self) -> None:
-        """Raise UsageError if anything of those names is there."""
-        there = self.existing(each.new_name for each in self.remaining)
+        """Raise UsageError if a table to be restored already exists in the cluster."""
+        existing = self.existing(each.new_name for each in self.remaining)
         for each in self.remaining:
-            if _folded(each.new_name) in there:
+            if _folded(each.new_name) in existing:
                 old, new = ".".join(each.old_name), f"{each.shown}_old"
                 raise UsageError(
-                    f"{each.shown} is in the cluster already; give it another name with "
-                    f"--rename {old}={new}, or drop it first"
+                    f"{each.shown} is in the cluster already, and the restore does not overwrite "
+                    f"tables. Restore it under another name with --rename {old}={new}, or drop it "
+                    "first"
                 )
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
@@ -136,11 +138,11 @@ class NewTables:
                     raise
 
     def _create_databases(self) -> None:
-        there = {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
+        existing = {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
         for name, document in databases_of(self.remaining).items():
-            if name.lower() in there:
+            if name.lower() in existing:
                 continue
-            there.add(name.lower())
+            existing.add(name.lower())
             try:
                 self._sql.rows(create_database(document, quoted(name)))
                 self._made_databases.append(name)
@@ -189,7 +191,7 @@ class NewTables:
         try:
             count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
             if count != rows:
-                return f"has {count:,} rows, where the backup has {rows:,}"
+                return f"has {count:,} rows, but the backup has {rows:,}"
             if not each.table.temp_table_type:  # TiDB cannot check these, and stores no rows.
                 self._check_table(name)
         except StatementRejectedError as e:
@@ -255,12 +257,12 @@ class NewTables:
         new_names = {_folded(each.old_name): each.new_name for each in self._chosen}
         old = [(key.database.text or each.old_name[0], key.table.text) for each, key in keys]
         parents = [new_names.get(_folded(name), name) for name in old]
-        there = self.existing(parents)
+        existing = self.existing(parents)
         for (each, key), parent in zip(keys, parents, strict=True):
             what = f"foreign key {key.name.text!a} to {'.'.join(parent)}"
             statement = add_foreign_key(key, quoted(*each.new_name), quoted(*parent))
-            if _folded(parent) not in there:
-                yield each, f"{what} is left out: that table is not there"
+            if _folded(parent) not in existing:
+                yield each, f"{what} is left out: the referenced table does not exist"
             elif will_enforce and not key.is_enforced:
                 why = "it was never enforced, and this TiDB would enforce it"
                 yield each, f"{what} is left out: {why}; to enforce it, run: {statement}"
@@ -313,8 +315,8 @@ def _rejected(error: StatementRejectedError) -> str:
 
 def _temporary_name(name: TableName, stamp: int, number: int) -> TableName:
     database, table = name
-    behind = f"_restoring_{stamp:06x}_{number}"
-    return database, table[: _MAX_NAME - len(behind)] + behind
+    suffix = f"_restoring_{stamp:06x}_{number}"
+    return database, table[: _MAX_NAME - len(suffix)] + suffix
 
 
 def _folded(name: TableName) -> TableName:

@@ -1,8 +1,8 @@
 """Makes sure that a restored table or sequence does not allocate an ID that was used before.
 
 CREATE TABLE sets most counters. It cannot set an AUTO_INCREMENT value of 2^63 or more, or the row
-ID counter of a table with AUTO_ID_CACHE=1. An archive of br can also have a counter that is lower
-than the IDs in the rows, if the table was renamed into another database.
+ID counter of a table with AUTO_ID_CACHE=1. A backup taken by br can also have a counter that is
+lower than the IDs in the rows, if the table was renamed into another database.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def find_low_counters(wanted: Table, found: Table) -> Iterator[str]:
         strict=True,
     ):
         if max(actual, 1) < needed:
-            yield f"its next {what} would be {actual} instead of {needed}"
+            yield f"the table's next {what} would be {actual} instead of {needed}"
 
 
 def _next_ids(table: Table) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Has worker processes write tables anew, and loads what they write while they go on."""
+"""Rewrites table IDs in worker processes, and ingests the resulting SST files concurrently."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _POLL_SECONDS = 0.2
 
 
 class Movers:
-    """A context manager; at its end the processes are gone."""
+    """A context manager for the worker processes that rewrite tables under their new IDs."""
 
     def __init__(self, jobs: int) -> None:
-        """Start processes now, while they can be forked: before there are threads."""
+        """Start the workers immediately, because forking is safe only before threads exist."""
         self._pool = WorkerPool(make_slice, preload=PRELOAD)
         self._jobs = jobs
         self._pool.start_ahead(jobs)
@@ -45,11 +45,11 @@ class Movers:
         load: Callable[[Sequence[RecordFile]], None],
         done: Callable[[Slice, SliceMade], None],
     ) -> None:
-        """Make all slices, and have `load` load each piece in `threads`; `done` is told of each.
+        """Rewrite all key ranges in workers, and call `load` in `threads` for each batch of files.
 
-        A slice is asked for when a process is free, and little is written that is not loaded yet.
-        Raises DamagedBackupError, StorageError, WorkerDiedError, and what `load` raises; then no
-        process writes any more.
+        `done` is called for each finished range. The next range is requested only when a worker is
+        free, which limits the files waiting to be ingested. Raise DamagedBackupError, StorageError,
+        WorkerDiedError or the error from `load`, after terminating the workers.
         """
         loading: deque[Future[None]] = deque()
         has_more = True
@@ -72,16 +72,16 @@ class Movers:
             raise
 
     def _made(self, done: Callable[[Slice, SliceMade], None]) -> Iterator[Sequence[RecordFile]]:
-        """What has been written since."""
+        """Poll the workers, and yield the batches of SST files written since the last call."""
         for event in self._pool.wait(_POLL_SECONDS):
             if isinstance(event, JobLost):
-                raise WorkerDiedError(f"a table is not written anew: {event.reason}")
+                raise WorkerDiedError(f"cannot rewrite a table under its new IDs: {event.reason}")
             if not isinstance(event, Emitted):
                 continue
-            told = event.event
-            if isinstance(told, PieceMade):
-                yield told.files
-            elif isinstance(told, SliceMade):
-                done(event.job, told)
-            elif isinstance(told, SliceFailed):
-                raise (DamagedBackupError if told.is_damage else StorageError)(told.what)
+            message = event.event
+            if isinstance(message, PieceMade):
+                yield message.files
+            elif isinstance(message, SliceMade):
+                done(event.job, message)
+            elif isinstance(message, SliceFailed):
+                raise (DamagedBackupError if message.is_damage else StorageError)(message.what)

@@ -1,4 +1,4 @@
-"""A worker process's side of tables that move: files of a slice of a table, under its new ids."""
+"""Rewrites one key range of a table under its new IDs, in a worker process."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _BEAT_EVERY = 4096
 
 
 class Slice(Struct, frozen=True):
-    """Keys `[start, end)` of a part of a table, the `part`-th of its `moved_parts`.
+    """A worker job: rewrite the keys `[start, end)` of one partition's rows or index.
 
-    They are raw user keys as `backup` has them. What is made of them are commits of `ts`, in files
-    in `folder`, which is theirs alone.
+    `part` is an index into the table's `moved_parts`. The keys are raw user keys with the IDs used
+    in `backup`. The output is committed at `ts` and written to `folder`, which no other job uses.
     """
 
     storage: StorageSpec
@@ -44,27 +44,27 @@ class Slice(Struct, frozen=True):
 
 
 class PieceMade(Struct, frozen=True):
-    """Files to be loaded in this order; they belong to whoever is told of them."""
+    """A batch of SST files to ingest in this order; the receiver must delete them."""
 
     files: tuple[RecordFile, ...]
 
 
 class SliceMade(Struct, frozen=True):
-    """All pieces have been told of; `rows` are 0 for a part of an index."""
+    """The message that a key range has been rewritten completely; `rows` is 0 for an index."""
 
     rows: int
     size: int
 
 
 class SliceFailed(Struct, frozen=True):
-    """Why there are no more pieces; `is_damage` is that of the backup."""
+    """The message that rewriting a key range failed; `is_damage` means a corrupt backup."""
 
     what: str
     is_damage: bool
 
 
 class _OpenedChain:
-    """The backup that was asked for last, and the parts of its tables by their new ids."""
+    """A worker's cache of the most recently opened backup chain and of its tables' ID mappings."""
 
     def __init__(self) -> None:
         self._storage = OpenedStorage()
@@ -73,7 +73,7 @@ class _OpenedChain:
         self._parts: dict[int, list[MovedPart]] = {}
 
     def reader(self, job: Slice) -> ChainReader:
-        """What reads the backup's pairs."""
+        """Return a reader for the job's backup chain, opening it if it is not cached."""
         if self._reader is None or self._of != (job.storage, job.backup):
             storage = self._storage.get(job.storage)
             self._reader = open_chain(storage, job.backup, cipher=job.cipher)
@@ -81,7 +81,7 @@ class _OpenedChain:
         return self._reader
 
     def part(self, job: Slice) -> MovedPart:
-        """Where the slice's keys go; after `reader`."""
+        """Return the old and new key prefix for the job's range; call `reader` first."""
         if job.new.id not in self._parts:
             self._parts[job.new.id] = moved_parts(job.old, job.new)
         return self._parts[job.new.id][job.part]
@@ -91,7 +91,7 @@ _opened = _OpenedChain()
 
 
 def make_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Do one Slice: tell of its pieces as they are made, then of how it ended."""
+    """Run a Slice job: emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
     heartbeat.note(f"table {job.old.name.text}")
     counts = [0, 0]
     try:
@@ -109,7 +109,10 @@ def make_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bo
 def _moved(
     reader: ChainReader, part: MovedPart, job: Slice, counts: list[int]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The pairs with their new ids, in the order of keys; `counts` gets how many, and bytes."""
+    """Yield the job's key-value pairs with their new IDs, in key order.
+
+    At the end, `counts` is set to the number of pairs and their size in bytes.
+    """
     prefix, cut, renumber = part.new.prefix, len(part.old.prefix), part.renumber
     found = size = 0
     for key, value in reader.pairs(job.start, job.end):

@@ -1,13 +1,13 @@
-"""Brings tables of a backup into a cluster in use, beside those that it has.
+"""Restores tables from a backup into a running TiDB cluster, alongside its existing tables.
 
-1. choose    tables by their names at the backup's end, and what they are to be called
-2. check     that the cluster lays out keys and texts alike, and has none of those names
-3. create    TiDB creates the tables, under temporary names; their new ids are read from the store
-4. load      rows and indexes get the new ids, and come as records of now
-5. finish    TiDB compares rows with indexes and counts them; then the tables get their names
+1. choose    select tables by their names at the backup timestamp, and apply the rename rules
+2. check     check that the API version and collation setting match, and that the names are free
+3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
+4. load      rewrite rows and indexes with the new IDs, and ingest them at a new commit timestamp
+5. finish    have TiDB check the indexes and count the rows, then rename the tables
 
-A table that cannot be restored is left out by name, and does not stop the others.
-Processes read and write slices of about a region; what they have written is loaded meanwhile.
+A table that cannot be restored is reported and skipped, and does not stop the others. Workers
+rewrite key ranges of about one Region each, and their output is ingested concurrently.
 """
 
 from __future__ import annotations
@@ -60,7 +60,9 @@ Warn = Callable[[str], None]
 
 
 class TablesRequest(Struct, frozen=True):
-    """What to restore into which cluster, by which of its TiDB servers, and under which names."""
+    """The options of `restore --tidb`: the backup and cluster, the TiDB server,
+    and rename rules.
+    """
 
     into: ClusterRequest
     sql: SqlServer
@@ -68,11 +70,11 @@ class TablesRequest(Struct, frozen=True):
 
 
 class RestoredTable(Struct, frozen=True):
-    """A table, by its names in the backup and in the cluster.
+    """The outcome for one table, with its names in the backup and in the cluster.
 
-    `rows` and `size` (of keys and values, in bytes) are None where they are not known, or it has
-    none. `problem` is what TiDB found wrong; then it has the name `temporary`. `left_out` is the
-    reason why it is not restored at all.
+    `rows` and `size` (bytes of keys and values) are None if unknown, and for views and sequences.
+    `problem` describes a failed check; the table then keeps the name `temporary`. `left_out` is the
+    reason why the table is not restored at all.
     """
 
     old_name: str
@@ -87,7 +89,7 @@ class RestoredTable(Struct, frozen=True):
 
 
 class TablesResult(Struct, frozen=True):
-    """How it went; with `findings` the backup is damaged, and nothing was created."""
+    """The outcome of `restore --tidb`; `findings` mean a corrupt backup and no tables created."""
 
     plan: RestorePlan
     cluster_id: int = 0
@@ -97,7 +99,7 @@ class TablesResult(Struct, frozen=True):
 
     @property
     def is_different(self) -> bool:
-        """Whether a table did not come as the backup has it."""
+        """Whether any restored table failed its final checks."""
         return any(each.problem for each in self.tables)
 
     @property
@@ -107,8 +109,8 @@ class TablesResult(Struct, frozen=True):
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
-    """Find out what `restore_tables` would do; the cluster is asked, and nothing is changed."""
-    begun = time.monotonic()
+    """Return the result of a dry run of `restore_tables`, without changing the cluster."""
+    started_at = time.monotonic()
     with ExitStack() as stack:
         storage = stack.enter_context(open_storage(request.into.what.storage))
         plan = make_restore_plan(request.into.what, storage)
@@ -117,17 +119,17 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         run = _TableRestore(request, plan, storage, stack, lambda message: None)
         run.check()
         run.estimate()
-        return run.result(begun)
+        return run.result(started_at)
 
 
 def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
-    """Restore tables, which are there under their names when this returns, if nothing is wrong.
+    """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
-    Raises UsageError before there is anything new in the cluster, ClusterError where it does not
-    take what it is given; `warn` is then told what stands there, and how it is removed.
+    Raise UsageError with the cluster unchanged, or ClusterError if the cluster rejects the data. In
+    that case `warn` receives the SQL statements that remove the incomplete tables.
     """
-    begun = time.monotonic()
-    # Processes are forked before there is a connection, or a thread.
+    started_at = time.monotonic()
+    # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
         movers = stack.enter_context(Movers(request.into.what.jobs))
         storage = stack.enter_context(open_storage(request.into.what.storage))
@@ -137,11 +139,14 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
         run = _TableRestore(request, plan, storage, stack, warn)
         run.check()
         run.restore(movers)
-        return run.result(begun)
+        return run.result(started_at)
 
 
 class _Moving(Struct, frozen=True):
-    """A part of a chosen table that moves into the one that was made for it, by its number."""
+    """The rows or one index of a partition, with the newly created table that receives them.
+
+    `number` is the position of `part` in the table's `moved_parts`.
+    """
 
     chosen: ChosenTable
     made: Table
@@ -150,7 +155,7 @@ class _Moving(Struct, frozen=True):
 
 
 class _TableRestore:
-    """One restore: the tables that are chosen, and the cluster that they are for."""
+    """Runs the steps that restore the selected tables into one cluster."""
 
     def __init__(
         self,
@@ -180,7 +185,7 @@ class _TableRestore:
         self._problems: dict[TableName, str] = {}
 
     def check(self) -> None:
-        """Raise UsageError unless the tables may come."""
+        """Raise UsageError unless the selected tables can be restored into the cluster."""
         check_layout(self._pd, _LAYOUT)
         self._check_any_remains()
         self._check_covered()
@@ -197,33 +202,39 @@ class _TableRestore:
             )
 
     def _check_covered(self) -> None:
-        """A backup may lack tables that another store leads; br's have all that they name."""
+        """Raise UsageError if the backup does not cover all keys of a selected table.
+
+        A backup may be missing Regions that another store leads. Backups taken by br always cover
+        the tables that they list.
+        """
         for each in self._tables.remaining if self._schemas.databases else ():
             for table_id in _physical_ids(each.table) if each.has_rows else ():
                 keys = table_prefix(table_id), table_prefix(table_id + 1)
                 if self._reader.not_covered(*keys):
                     raise UsageError(
-                        f"{'.'.join(each.old_name)} is not in the backup as a whole (bkctl show "
-                        "says why); choose other tables with --filter"
+                        f"{'.'.join(each.old_name)} is not completely covered by the backup "
+                        "(bkctl show lists the gaps), so it cannot be restored. Select other "
+                        "tables with --filter"
                     )
 
     def _check_collations(self) -> None:
-        """Texts in keys are written in another way where new collations are on."""
-        told = self._meta.tables.new_collations if self._meta.tables else ""
-        ours = told.lower() == "true" if told else new_collations(self._schemas)
+        """Raise UsageError if the new collations setting, which affects key encoding, differs."""
+        recorded = self._meta.tables.new_collations if self._meta.tables else ""
+        in_backup = recorded.lower() == "true" if recorded else new_collations(self._schemas)
         found = self._sql.rows(
             "SELECT variable_value FROM mysql.tidb WHERE variable_name = 'new_collation_enabled'"
         )
-        theirs = bool(found) and str(found[0][0]).lower() == "true"
-        if ours is not None and ours != theirs:
+        in_cluster = bool(found) and str(found[0][0]).lower() == "true"
+        if in_backup is not None and in_backup != in_cluster:
             raise UsageError(
-                f"new_collations_enabled_on_first_bootstrap is {str(ours).lower()} in the backup, "
-                f"and {str(theirs).lower()} in the cluster, so keys are not written alike; dump "
-                "the tables as SQL instead"
+                "cannot restore the tables: new_collations_enabled_on_first_bootstrap is "
+                f"{str(in_backup).lower()} in the backup, but {str(in_cluster).lower()} in the "
+                "cluster, so their keys are encoded differently. Export the tables as SQL with "
+                "bkctl export and load that instead"
             )
 
     def estimate(self) -> None:
-        """Look up how large the tables are, as far as the backup says it."""
+        """Record the sizes of the tables that can be derived from the backup metadata."""
         known = KnownSizes(self._plan)
         for each in self._tables.with_rows:
             if (size := known.of(_physical_ids(each.table))) is not None:
@@ -241,12 +252,14 @@ class _TableRestore:
             is_done = True
         finally:
             if not is_done or self._problems:
-                self._tell_tables_left()
+                self._warn_about_incomplete_tables()
 
-    def _tell_tables_left(self) -> None:
+    def _warn_about_incomplete_tables(self) -> None:
         removal = "; ".join(self._tables.removal)
         if removal:
-            self._warn(f"what was created is not whole, and stays; remove it with: {removal}")
+            self._warn(
+                f"the restore left incomplete objects in the cluster; remove them with: {removal}"
+            )
 
     def _create(self) -> list[_Moving]:
         """Create the tables, and return where their keys go, in the order of the new keys.
@@ -262,7 +275,7 @@ class _TableRestore:
                 elif each.has_rows:
                     self._created[each.new_name] = created
                     self._tables.notes[each.new_name] += [
-                        f"{what} did not come with it" for what in losses(each.table, created)
+                        f"{what} was not restored" for what in losses(each.table, created)
                     ]
                     parts = enumerate(moved_parts(each.table, created))
                     found += [_Moving(each, created, number, part) for number, part in parts]
@@ -277,7 +290,7 @@ class _TableRestore:
         schemas = SchemaReader(Reader(_LAYOUT, self._pd, self._pd.tso()).pairs)
         schemas.read_counters()
         wanted = {each.new_name[0].lower() for each in self._chosen}
-        there = {
+        existing = {
             (database.name.lower(), table.name.lower()): table
             for database in schemas.databases
             if database.name.lower() in wanted
@@ -287,11 +300,12 @@ class _TableRestore:
             if each.table.view is not None:
                 continue
             database, name = self._tables.temporary_name(each)
-            info = there.get((database.lower(), name.lower()))
+            info = existing.get((database.lower(), name.lower()))
             if info is None:
                 raise UsageError(
-                    f"{self._request.sql} has created {database}.{name}, and the cluster of "
-                    f"{self._request.into.pd} has no such table: they are of two clusters"
+                    f"{self._request.sql} created {database}.{name}, but the cluster at "
+                    f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
+                    "refer to the same cluster"
                 )
             yield each, read_model(schemas.as_br_has_it(info), each.shown)
 
@@ -346,10 +360,10 @@ class _TableRestore:
     def _slices(
         self, parts: Sequence[_Moving], borders: Sequence[bytes], folder: Path
     ) -> Iterator[Slice]:
-        """All keys, in slices of about a region; each is committed at the moment it is begun.
+        """Yield worker jobs of about one Region each, with a commit timestamp taken at job start.
 
-        So a backup of the cluster that is taken meanwhile finds little that is older than its end
-        and not there yet.
+        Fresh timestamps minimize the data that a concurrent backup of the cluster could miss: data
+        committed before its backup timestamp but not yet ingested.
         """
         what, numbers = self._request.into.what, count()
         for moving in parts:
@@ -374,8 +388,8 @@ class _TableRestore:
         before = self._sizes[name]
         self._sizes[name] = TableSize(before.rows + made.rows, before.size + made.size)
 
-    def result(self, begun: float) -> TablesResult:
-        """What there is to tell."""
+    def result(self, started_at: float) -> TablesResult:
+        """Return each table's names, row count, size, notes and error, and the elapsed time."""
         tables = []
         for each in self._chosen:
             problem = self._problems.get(each.new_name, "")
@@ -395,12 +409,12 @@ class _TableRestore:
                     left_out,
                 )
             )
-        seconds = round(time.monotonic() - begun, 3)
+        seconds = round(time.monotonic() - started_at, 3)
         return TablesResult(self._plan, self._pd.cluster_id, tuple(tables), (), seconds)
 
 
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:
-    """Borders of the backup's files as the new tables have them; each table begins a region."""
+    """Return split keys: the start of each new table, and `borders` mapped to the new IDs."""
     found = {table_prefix(moving.part.new.table_id) for moving in parts}
     for moving in parts:
         part = moving.part
@@ -415,4 +429,7 @@ def _physical_ids(table: Table) -> tuple[int, ...]:
 def _check_has_tables(reader: ChainReader) -> None:
     _, meta = reader.newest
     if meta.is_raw_kv or meta.api_version == API_V2:
-        raise UsageError("the backup has no tables that --tidb knows: it is raw, or of API V2")
+        raise UsageError(
+            "cannot restore with --tidb: the backup contains RawKV or API V2 data, and "
+            "--tidb supports only TiDB tables in API V1"
+        )

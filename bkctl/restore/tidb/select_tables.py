@@ -1,4 +1,4 @@
-"""Which tables of a backup come back, under which names, and what cannot come with them."""
+"""Selects the tables to restore, assigns their new names, and lists the omitted features."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ from bkctl.tidb.values.supported_features import (
 )
 
 ALL_BUT_SYSTEM = ("*.*", "!mysql.*", "!sys.*", "!workload_schema.*")
-"""What is restored where no filter says it."""
+"""The default table filter."""
 
 
 class ChosenTable(Struct, frozen=True):
-    """A table, view or sequence: as the backup has it, and as it is to be created.
+    """A table, view or sequence selected for restore, with the definition to create it from.
 
-    `notes` say what of it is left out. `database_info` is the DBInfo of the backup's database.
-    If `refusal` is set, the table cannot be restored for that reason, and `table` is empty.
+    `notes` describe the features that are omitted. `database_info` is the DBInfo of the backup's
+    database. If `refusal` is set, the table cannot be restored for that reason, and `table` is
+    empty.
     """
 
     old_name: TableName
@@ -49,32 +50,35 @@ class ChosenTable(Struct, frozen=True):
 
     @property
     def shown(self) -> str:
-        """Its new name, for people."""
+        """The table's new name as `database.table`, for messages."""
         return ".".join(self.new_name)
 
     @property
     def has_rows(self) -> bool:
-        """Whether it is a table whose rows are stored."""
+        """Whether this is a table that stores rows, rather than a view or a sequence."""
         return self.table.view is None and self.table.sequence is None
 
 
 def choose_tables(
     schemas: SchemaReader, newest: BackupDir, wanted: TableFilter, renames: Renames, end_ts: int
 ) -> tuple[ChosenTable, ...]:
-    """The tables that are wanted, by their names at the backup's end.
+    """Return the tables that match `wanted` by their names at the backup timestamp.
 
-    Raises UsageError for those of TiDB itself that have no new name, and for new names that fit
-    nothing; CorruptionError.
+    Raise UsageError if no table matches, if a system table is not renamed, or if a rename rule
+    matches nothing. Raise CorruptionError if the schemas cannot be read.
     """
     schemas.read_counters()
     read_document: Callable[[TableInfo], Document]
     if schemas.databases:
         tables, read_document = schemas.all_tables(keep_unreadable=True), schemas.as_br_has_it
-    else:  # Archives of br have the counters in their schemas.
+    else:  # Backups taken by br have the counters in their schemas.
         tables, read_document = tables_at_end(schemas, newest), lambda table: table.document
     found = [table for table in tables if table.matches(wanted)]
     if not found:
-        raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
+        raise UsageError(
+            f"--filter {' '.join(wanted.texts)}: no table fits this filter in the backup. "
+            "Specify tables as db.table; * is a wildcard"
+        )
     names = [(table.database.name, table.name) for table in found]
     renames.check_used(names)
     for table in found:
@@ -82,8 +86,9 @@ def choose_tables(
         if table.database.is_system and new_database.lower() == table.database.name.lower():
             name = table.database.name
             raise UsageError(
-                f"{name}.{table.name} is one of TiDB's own; restore it under another name "
-                f"(--rename {name}={name}_old), or leave it out (--filter '!{name}.*')"
+                f"{name}.{table.name} is a TiDB system table and cannot be restored in place. "
+                f"Restore it under another name (--rename {name}={name}_old), or exclude it "
+                f"(--filter '!{name}.*')"
             )
     moved = {(name[0].lower(), name[1].lower()): renames.of(*name) for name in names}
     chosen = []
@@ -96,14 +101,14 @@ def choose_tables(
             continue
         if table.document.get("state") != PUBLIC:  # It was being created or dropped.
             continue
-        kept, notes = _what_can_come(with_read_time(_with_new_names(model, moved), end_ts))
+        kept, notes = _strip_cluster_features(with_read_time(_with_new_names(model, moved), end_ts))
         notes += [*describe_read_time(model, end_ts), *describe_omissions(table.document)]
         chosen.append(ChosenTable(*about, kept, tuple(model.foreign_keys), tuple(notes)))
     return tuple(chosen)
 
 
 def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table:
-    """Lead a view, and defaults by sequences, to tables that come with it under other names."""
+    """Return the table with the names in its view query or sequence defaults mapped by `names`."""
 
     def renamed(column: Column) -> Column:
         if not column.default_is_expr:
@@ -116,9 +121,12 @@ def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table
     return replace(table, cols=[renamed(each) for each in table.cols or ()])
 
 
-def _what_can_come(table: Table) -> tuple[Table, list[str]]:
-    """The table without what the cluster may not have, or must not do to it; and what that is."""
-    notes = list(_left_out(table))
+def _strip_cluster_features(table: Table) -> tuple[Table, list[str]]:
+    """Remove placement policies, foreign keys and columnar indexes, and disable TTL.
+
+    Return the resulting table, and notes about the features that are not restored.
+    """
+    notes = list(_describe_stripped_features(table))
     partition = table.partition
     if partition is not None:
         definitions = [_without_policy(each) for each in partition.definitions or ()]
@@ -128,7 +136,7 @@ def _what_can_come(table: Table) -> tuple[Table, list[str]]:
         policy=None,
         partition=partition,
         fk_info=None,
-        # Rows whose time is over by now would be removed at once.
+        # TTL would immediately delete the rows that have expired since the backup.
         ttl=replace(table.ttl, enable=False) if table.ttl else None,
     )
     return kept.without_columnar_indexes(), notes
@@ -138,23 +146,23 @@ def _without_policy(definition: PartitionDefinition) -> PartitionDefinition:
     return replace(definition, policy=None)
 
 
-def _left_out(table: Table) -> Iterator[str]:
+def _describe_stripped_features(table: Table) -> Iterator[str]:
     policies = {table.policy, *(each.policy for each in table.partitions)} - {None}
     for name in sorted(each.name.text for each in policies if each):
-        yield f"placement policy {name!a} is not set"
+        yield f"placement policy {name!a} is not set on the restored table"
     if table.ttl is not None and table.ttl.enable:
-        yield "TTL_ENABLE is OFF, or rows whose time is over would go at once"
+        yield ("TTL_ENABLE is OFF on the restored table, so that TiDB does not delete expired rows")
     if table.tiflash_replica:
-        yield "it has no TiFlash replicas"
+        yield "the table's TiFlash replicas are not restored"
     if table.cache_table_status:
-        yield "it is not cached"
+        yield "the restored table is not cached, unlike the original"
     for index in table.indexes:
         if index.is_columnar:
-            yield f"index {index.name.text!a} is left out, which only TiFlash has"
+            yield f"index {index.name.text!a} is left out because it requires TiFlash"
 
 
 def databases_of(chosen: Iterable[ChosenTable]) -> dict[str, Document]:
-    """The DBInfos to create the new databases by; the first of several counts."""
+    """Map each new database name to the DBInfo to create it from, that of its first table."""
     databases: dict[str, Document] = {}
     for each in chosen:
         databases.setdefault(each.new_name[0], each.database_info)

@@ -1,4 +1,4 @@
-"""The sizes of tables, as far as the file list of a backup shows them."""
+"""Derives table sizes from the file list in the backup metadata."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
 
 
 class TableSize(Struct, frozen=True):
-    """Rows, and the bytes of all keys and values, those of indexes too."""
+    """A table's row count, and the size in bytes of its keys and values, including indexes."""
 
     rows: int
     size: int
 
 
 class KnownSizes:
-    """Sums up the files of a plan, table by table, where each is of one part of one table."""
+    """Sums file statistics per table, for files that hold only one table's rows or one index."""
 
     def __init__(self, plan: RestorePlan) -> None:
         self._parts: dict[int, list[tuple[TablePart, int, int]]] = {}
@@ -32,12 +32,12 @@ class KnownSizes:
             else:
                 found = (part, file.total_kvs, file.total_bytes)
                 self._parts.setdefault(part.table_id, []).append(found)
-        # What a later backup has of a table may be in place of an older one's.
+        # An incremental backup may overwrite rows of its base, so their sizes cannot be added.
         self._is_known = len(plan.chain) == 1
         self._others = KeySet.of(others)
 
     def of(self, physical_ids: Iterable[int]) -> TableSize | None:
-        """The size of a table, by the ids of its keys; None where it is not known."""
+        """Return the total size of the given table and partition IDs, or None if it is unknown."""
         rows = size = 0
         for table_id in physical_ids:
             keys = KeyRange(table_prefix(table_id), table_prefix(table_id + 1))
