@@ -1,8 +1,8 @@
-"""Writes what stores or a chain of backups hold into files of rows.
+"""Exports the rows of stores or of a backup chain to files.
 
-1. claim    the folder, or take an unfinished export up again
-2. run      the ranges on the workers; tables anew of which a column turns out too narrow
-3. finish   the schemas, then `metadata`, which makes it whole
+1. claim    claim the directory, or resume an unfinished export in it
+2. run      export the key ranges in workers; repeat tables in which a column needs a wider type
+3. finish   write the schema files, then `metadata`, which marks the export as complete
 """
 
 from __future__ import annotations
@@ -46,22 +46,22 @@ _DAMAGED_FILE = f"{DAMAGED}.txt"
 _LEFT_OUT_FILE = "left-out-tables.txt"
 
 
-class _Staying(LocalExecutor):
-    """Workers that stay when all ranges are done: some may have to be done again."""
+class _PersistentExecutor(LocalExecutor):
+    """An executor that keeps its workers after a run, because some ranges may be repeated."""
 
     def dismiss(self) -> None:
-        """Let none go."""
+        """Keep the workers running."""
 
 
 @contextlib.contextmanager
 def export_workers(count: int) -> Iterator[LocalExecutor]:
-    """Processes that start now; none is left at the end of the block."""
+    """Start `count` export workers immediately, and stop them when the block ends."""
     with started_pool(count, run_range_job, "bkctl.export.output.row_files") as pool:
-        yield _Staying(pool, count)
+        yield _PersistentExecutor(pool, count)
 
 
 def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
-    """What an export would be, as far as that is known before rows are read."""
+    """Return the report of a dry run, with estimated table sizes and without row counts."""
     sizes: dict[str, int] = {}
     pairs = "" if contents.tables.pairs is None else contents.tables.pairs.stem
     for brange in contents.ranges:
@@ -81,7 +81,7 @@ def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
 
 
 def _without_schemas(brange: BackupRange) -> Iterator[BackupRange]:
-    """What of a range cannot be TiDB's schemas, which are not exported."""
+    """Yield the parts of a range outside TiDB's meta keys, which are not exported as rows."""
     keys = KeySet.of([KeyRange(brange.raw_start_key, brange.raw_end_key)])
     for each in (keys - KeySet.of([KeyRange(META, META_END)])).ranges:
         start, end = (key and encode(key) for key in (each.start_key, each.end_key))
@@ -97,18 +97,18 @@ def export(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> ExportReport:
-    """Export it with the workers of `executor`, which end with that.
+    """Export `contents` with the workers of `executor`, stop them, and return the report.
 
-    What is not whole has no `metadata`, and can be taken up again. Raises UsageError where the
-    folder is not free, StorageError where the storage fails.
+    An incomplete export has no `metadata` file and can be resumed. Raise UsageError if the
+    directory is already in use, and StorageError if the storage fails.
     """
-    begun = time.time()
+    started_at = time.time()
     settings = {**request.settings(), **contents.settings}
     supported = [each for each in contents.tables.tables if not each.refusal]
     schemas = SchemaFiles(contents.databases, supported, contents.schemas.policies)
     with destination.taken(settings, notify, resumes=request.resume):
         run = _ExportRun(request, contents, destination, listener, is_cancelled)
-        result, files = run.until_all_fit(executor, notify)
+        result, files = run.run_until_types_fit(executor, notify)
         report = replace(
             _report(request, contents, _counts(contents.tables, files)),
             failures=tuple(result.failures),
@@ -116,12 +116,12 @@ def export(
         )
         report = replace(report, notes=(*report.notes, *schemas.notes))
         if report.is_whole:
-            report = _finish(request, destination, contents, schemas, files, report, begun)
-    return replace(report, seconds=round(time.time() - begun, 3))
+            report = _finish(request, destination, contents, schemas, files, report, started_at)
+    return replace(report, seconds=round(time.time() - started_at, 3))
 
 
 class _ExportRun:
-    """Runs an export's ranges."""
+    """Exports the key ranges of one export in worker processes."""
 
     def __init__(
         self,
@@ -134,24 +134,27 @@ class _ExportRun:
         self._request, self._contents, self._destination = request, contents, destination
         self._listener, self._is_cancelled = listener, is_cancelled
 
-    def until_all_fit(
+    def run_until_types_fit(
         self, executor: LocalExecutor, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
-        """Run them, and again what has to be written with wider columns; with all files."""
+        """Export all ranges, repeating tables that need wider column types.
+
+        Return the result of the last pass and the files of all passes.
+        """
         wide = self._destination.wide()
-        result, files = self._once(executor, wide, notify)
+        result, files = self._run_once(executor, wide, notify)
         while found := _too_narrow(result):
             tables = {each.model.id: each for each in self._contents.tables.tables}
             for table_id, columns in found.items():
                 wide[table_id] = wide.get(table_id, frozenset()) | columns
-                notify(_widened(tables[table_id], columns))
+                notify(_describe_widened(tables[table_id], columns))
             stems = {tables[each].stem for each in found}
             self._destination.remove(file.name for file in files if file.cf in stems)
-            result, files = self._once(executor, wide, notify)
+            result, files = self._run_once(executor, wide, notify)
         executor.pool.dismiss()
         return result, files
 
-    def _once(
+    def _run_once(
         self, executor: LocalExecutor, wide: Wide, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
         contents, request = self._contents, self._request
@@ -196,13 +199,13 @@ def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: 
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
-    """The first number that no file's range has."""
+    """Return a range number higher than those in the names of the existing files."""
     numbers = (int(found[1]) for file in files if (found := _NUMBER.search(file.name)))
     return max(numbers, default=-1) + 1
 
 
 def _too_narrow(result: RunResult) -> Wide:
-    """The columns, by their tables, that failures are about."""
+    """Return the columns that failed ranges reported as needing a wider type, by table ID."""
     found: dict[int, set[int]] = {}
     for failure in result.failures:
         if failure.kind == TooNarrowColumnError.kind and not result.cancelled:
@@ -211,20 +214,23 @@ def _too_narrow(result: RunResult) -> Wide:
     return {table_id: frozenset(columns) for table_id, columns in found.items()}
 
 
-def _widened(table: ExportedTable, columns: Iterable[int]) -> str:
-    told: dict[str, list[str]] = {}
+def _describe_widened(table: ExportedTable, columns: Iterable[int]) -> str:
+    names_by_reason: dict[str, list[str]] = {}
     for each in table.model.columns:
         if each.id not in columns:
             continue
         if each.type.kind in MOMENTS:
-            why = "as text, for dates like 0000-00-00"
+            why = "as text (because of dates such as 0000-00-00)"
         elif each.type.kind in WHOLE:
-            why = "in 64 bits, for numbers that its type does not have"
+            why = "as 64-bit integers (because of values outside the column's range)"
         else:
-            why = "as bytes, for texts that are no UTF-8"
-        told.setdefault(why, []).append(each.name.text)
-    shown = " and ".join(f"{', '.join(names)} {why}" for why, names in told.items())
-    return f"table {table.shown_name}: has {shown}, which Parquet has no other type for"
+            why = "as bytes (because of text that is not valid UTF-8)"
+        names_by_reason.setdefault(why, []).append(each.name.text)
+    shown = " and ".join(f"{', '.join(names)} {why}" for why, names in names_by_reason.items())
+    return (
+        f"table {table.shown_name}: exporting column {shown}, since the usual Parquet type "
+        "cannot hold all values"
+    )
 
 
 def _all_tables(tables: ExportedTables) -> Iterator[ExportedTable]:
@@ -277,8 +283,8 @@ def _computed(request: ExportRequest, contents: Contents) -> Iterator[str]:
         for table in contents.tables.tables:
             if table.is_computed:
                 yield (
-                    f"table {table.shown_name}: all of its columns are generated, and only "
-                    "--format sql has rows without any other"
+                    f"table {table.shown_name}: all of its columns are generated, so its rows can "
+                    "be exported only with --format sql"
                 )
 
 
@@ -289,9 +295,9 @@ def _finish(
     schemas: SchemaFiles,
     files: Sequence[BackupFile],
     report: ExportReport,
-    begun: float,
+    started_at: float,
 ) -> ExportReport:
-    """Write what is beside the rows, `metadata` last."""
+    """Write the schema files, load scripts and lists of skipped data, and `metadata` last."""
     if destination.storage.discards:
         return report
     named = [file.name for file in files if file.cf != DAMAGED]
@@ -309,14 +315,14 @@ def _finish(
     texts = schemas.texts | load_files(request, schemas, files)
     side_by_side(lambda each: destination.write(*each), texts.items())
     named += texts
-    destination.finish(_metadata(report, begun), named)
+    destination.finish(_metadata(report, started_at), named)
     return replace(report, damaged=damaged)
 
 
-def _metadata(report: ExportReport, begun: float) -> str:
-    """What dumpling writes, whose position is the snapshot's TSO."""
+def _metadata(report: ExportReport, started_at: float) -> str:
+    """Return the `metadata` file in Dumpling's format, with the snapshot's TSO as the position."""
     started, finished = (
-        time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(each)) for each in (begun, time.time())
+        time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(each)) for each in (started_at, time.time())
     )
     return (
         f"Started dump at: {started}\n"

@@ -1,1 +1,1 @@
-"""What TiDB keeps in a store: tables' keys, the schemas under `m`, rows, and filters of tables."""
+"""Reads and writes TiDB's data formats: table keys, meta keys, rows and table filters."""

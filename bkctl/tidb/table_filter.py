@@ -1,11 +1,11 @@
-"""Filters of tables, in the language that br and TiDB's other tools have for them.
+"""Parses and applies table filters in the syntax that br and TiDB's other tools use.
 
-    db.table              by name; letters of either case are the same
-    *  ?  [a-z]  [!a-z]   any text, any character, one of those, one of no others
-    "a.b".c  `a.b`.c      names with other characters in them; or each with a backslash before it
-    /^a\\d+$/.b            a regular expression that is found in the name
-    !db.table             leave out; of all rules that fit a table, the last one decides
-    @file                 rules from a file, one a line; # begins a comment
+    db.table              a table by name, case-insensitive
+    *  ?  [a-z]  [!a-z]   any string, any character, a character in or not in a range
+    "a.b".c  `a.b`.c      names with special characters; a backslash also escapes one
+    /^a\\d+$/.b            a regular expression that is searched for in the name
+    !db.table             exclude; the last rule that matches a table decides
+    @file                 read rules from a file, one per line; # starts a comment
 
 Source: TiDB's table-filter package.
 """
@@ -29,7 +29,7 @@ _PLAIN = re.compile(r"[0-9a-zA-Z$_]|[^\x00-\x7f]")
 
 
 class _Rule(Struct, frozen=True):
-    """Whether tables that fit both patterns are taken, or left out."""
+    """A filter rule: tables that match both patterns are included if `takes`, else excluded."""
 
     database: re.Pattern[str]
     table: re.Pattern[str]
@@ -37,14 +37,14 @@ class _Rule(Struct, frozen=True):
 
 
 class TableFilter(Struct, frozen=True):
-    """Which tables are wanted; `texts` are the rules as they were given."""
+    """A parsed `--filter` that selects tables; `texts` are the rules as the user wrote them."""
 
     rules: tuple[_Rule, ...]
     texts: tuple[str, ...]
 
     @classmethod
     def parse(cls, texts: Iterable[str]) -> TableFilter:
-        """Read rules; raises UsageError for one that is none, with what is wrong and where."""
+        """Parse filter rules; raise UsageError with the location and cause for an invalid rule."""
         texts = tuple(texts)
         rules: list[_Rule] = []
         for text in texts:
@@ -56,7 +56,7 @@ class TableFilter(Struct, frozen=True):
         return cls(tuple(rules), texts)
 
     def takes(self, database: str, table: str) -> bool:
-        """Whether a table is wanted."""
+        """Return whether the filter selects a table; the last matching rule decides."""
         for rule in reversed(self.rules):
             if rule.database.search(database) and rule.table.search(table):
                 return rule.takes
@@ -69,20 +69,22 @@ def _from_file(path: Path) -> list[_Rule]:
             data = file.read(_MAX_FILE_BYTES + 1)
         lines = decode_text(data).splitlines()
     except (OSError, ValueError) as e:
-        raise UsageError(f"--filter @{path}: cannot be read ({e})") from None
+        raise UsageError(f"--filter @{path}: cannot read the filter file: {e}") from None
     if len(data) > _MAX_FILE_BYTES:
-        raise UsageError(f"--filter @{path}: is longer than {_MAX_FILE_BYTES} bytes")
+        raise UsageError(
+            f"--filter @{path}: the filter file is longer than {_MAX_FILE_BYTES} bytes"
+        )
     rules: list[_Rule] = []
     for number, line in enumerate(lines, 1):
         where = f"--filter @{path}: line {number}"
         if line.strip(" \t").startswith("@"):
-            raise UsageError(f"{where}: a file of rules cannot name another one")
+            raise UsageError(f"{where}: a filter file cannot include another file with @")
         rules += _parse(line.strip(" \t"), where)
     return rules
 
 
 def _parse(text: str, where: str) -> list[_Rule]:
-    """The rule that a line has; none for an empty one, or a comment."""
+    """Return a list with the rule on this line, or [] for a blank line or a comment."""
     if not text or text.startswith("#"):
         return []
     takes = not text.startswith("!")
@@ -92,23 +94,23 @@ def _parse(text: str, where: str) -> list[_Rule]:
         raise UsageError(f"{where}: a dot is missing between database and table; write db.table")
     table, rest = _pattern(rest[1:], where)
     if rest:
-        raise UsageError(f"{where}: {rest!a} is left over behind the table")
+        raise UsageError(f"{where}: unexpected {rest!a} after the table name")
     return [_Rule(database, table, takes)]
 
 
 def _pattern(text: str, where: str) -> tuple[re.Pattern[str], str]:
-    """The pattern that `text` begins with, and what follows it."""
+    """Parse the name pattern at the start of `text`, and return it with the remaining text."""
     if not text:
-        raise UsageError(f"{where}: a name is missing; write db.table")
+        raise UsageError(f"{where}: a database or table name is missing; write db.table")
     if text[0] == "/":
         match = _REGEX.match(text)
         if match is None:
-            raise UsageError(f"{where}: a regular expression has no / at its end")
+            raise UsageError(f"{where}: the regular expression has no closing /")
         return _compiled(match[1].replace("\\/", "/"), where), text[match.end() :]
     if text[0] in _QUOTED:
         match = _QUOTED[text[0]].match(text)
         if match is None:
-            raise UsageError(f"{where}: a quoted name has no {text[0]} at its end")
+            raise UsageError(f"{where}: the quoted name has no closing {text[0]}")
         name = match[1].replace(text[0] * 2, text[0])
         return _compiled(rf"\A{re.escape(name)}\Z", where), text[match.end() :]
     return _wildcards(text, where)
@@ -120,25 +122,25 @@ def _wildcards(text: str, where: str) -> tuple[re.Pattern[str], str]:
         part, at = _character(text, at, where)
         pattern.append(part)
     if not at:
-        raise UsageError(f"{where}: a name is missing; write db.table")
+        raise UsageError(f"{where}: a database or table name is missing; write db.table")
     return _compiled("".join([*pattern, r"\Z)"]), where), text[at:]
 
 
 def _character(text: str, at: int, where: str) -> tuple[str, int]:
-    """What the character, or class of them, at `at` is as a regular expression; the next place."""
+    """Translate the character or class at `at` to a regex; return it and the next offset."""
     character = text[at]
     if character in "*?":
         return ".*" if character == "*" else ".", at + 1
     if character == "\\":
         escaped = text[at + 1 : at + 2]
         if not escaped or re.match("[0-9a-zA-Z]", escaped):
-            raise UsageError(f"{where}: a backslash goes before a special character only")
+            raise UsageError(f"{where}: a backslash must be followed by a special character")
         return re.escape(escaped), at + 2
     if character == "[":
         match = _CLASS.match(text, at)
         if match is None:
-            raise UsageError(f"{where}: a class of characters has no ] at its end")
-        # Go's classes know no sets in sets, and no second ^.
+            raise UsageError(f"{where}: the character class has no closing ]")
+        # Escape the characters that Python, unlike Go, treats as set operators in a class.
         inside = re.sub(r"\\.|[\[&~|^]", lambda found: f"\\{found[0][-1]}", match[2])
         return f"[{'^' if match[1] else ''}{inside}]", match.end()
     if not _PLAIN.match(character):
@@ -152,4 +154,4 @@ def _compiled(pattern: str, where: str) -> re.Pattern[str]:
     try:
         return re.compile(pattern, re.IGNORECASE)
     except re.error as e:
-        raise UsageError(f"{where}: is no pattern ({e})") from None
+        raise UsageError(f"{where}: invalid pattern: {e}") from None

@@ -1,14 +1,14 @@
-"""Raw user keys as TiDB lays them out.
+"""Encodes and decodes TiDB's raw user keys.
 
-    t | table id (8)                    a table, or a partition of one
-    t | table id (8) | _r | handle      a row
-    t | table id (8) | _i | index id (8) | values    an entry of an index
-    m | EB(key) | h (8) | EB(field)     a field of a hash: schemas, and counters
-    m | EB(key) | s (8)                 a value of its own
-    EB                                  as `codec.memcomparable` has it
+    t | table ID (8)                                 a table or partition
+    t | table ID (8) | _r | handle                   a row
+    t | table ID (8) | _i | index ID (8) | values    an index entry
+    m | EB(key) | h (8) | EB(field)                  a field of a meta hash: schemas and counters
+    m | EB(key) | s (8)                              a meta string
+    EB                                               the encoding of `codec.memcomparable`
 
-Ids are 8 bytes, big-endian, their sign bit flipped; `h` and `s` are numbers of 8 bytes, too.
-Source: TiDB's tablecodec and structure packages.
+IDs are 8 bytes, big-endian, with the sign bit flipped; `h` and `s` are also 8-byte numbers. Source:
+TiDB's tablecodec and structure packages.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ TABLE = b"t"
 META = b"m"
 META_END = b"n"
 SCHEMAS, SCHEMAS_END = b"mDB:", b"mDBt"
-"""Where the hashes of databases and tables are; what else is under `m` may be far more."""
+"""The key range of the database and table hashes; the other meta keys can be much larger."""
 MAX_TABLE_ID = 1 << 48
-"""Ids are handed out one by one; a larger one is text that happens to begin with a t."""
+"""IDs are allocated sequentially, so a larger one indicates a text key that starts with t."""
 RECORD_SIZE = 11
 INDEX_SIZE = 19
 
@@ -34,7 +34,7 @@ _RECORD, _INDEX = b"_r", b"_i"
 _SIGN_BIT = 1 << 63
 _HASH_FIELD = ord("h").to_bytes(8, "big")
 _STRING = ord("s").to_bytes(8, "big")
-# No handle and no value of an index begins with nine such bytes.
+# No handle or index value starts with nine 0xFF bytes.
 _HIGHEST = b"\xff" * 9
 _WRITTEN = re.compile(
     r"t(?P<table>\d{1,19})"
@@ -44,9 +44,9 @@ _WRITTEN = re.compile(
 
 
 class TablePart(Struct, frozen=True):
-    """Rows of a table or partition, or one of its indexes: what a file of br's may hold of.
+    """The rows or one index of a table or partition; an SST file from br covers at most one.
 
-    `index_id` None is the rows.
+    `index_id` is None for the rows.
     """
 
     table_id: int
@@ -54,24 +54,24 @@ class TablePart(Struct, frozen=True):
 
     @property
     def prefix(self) -> bytes:
-        """What all its keys begin with."""
+        """The key prefix of these rows or index entries."""
         if self.index_id is None:
             return table_prefix(self.table_id) + _RECORD
         return table_prefix(self.table_id) + _INDEX + _encode_id(self.index_id)
 
     @property
     def end(self) -> bytes:
-        """A key behind all that TiDB writes in it, which begins with the same prefix."""
+        """An upper bound for these keys that still starts with `prefix`."""
         return self.prefix + _HIGHEST
 
 
 def table_prefix(table_id: int) -> bytes:
-    """What all keys of a table, or partition, begin with."""
+    """Return the key prefix of a table or partition."""
     return TABLE + _encode_id(table_id)
 
 
 def part_of(raw_key: bytes) -> TablePart | None:
-    """The part of a table that a raw user key is of; None for any other key."""
+    """Return the table and index that a row or index key belongs to, or None for other keys."""
     if len(raw_key) < RECORD_SIZE or not raw_key.startswith(TABLE):
         return None
     kind = raw_key[9:RECORD_SIZE]
@@ -83,13 +83,13 @@ def part_of(raw_key: bytes) -> TablePart | None:
 
 
 def table_of(raw_key: bytes) -> int | None:
-    """The id of the table or partition that a raw user key is of, or begins."""
+    """Return the table or partition ID in a raw user key, or None if it has no table prefix."""
     is_table = len(raw_key) >= 9 and raw_key.startswith(TABLE)
     return _decode_id(raw_key[1:9]) if is_table else None
 
 
 def row_of(raw_key: bytes) -> tuple[int, bytes] | None:
-    """The id of the table, or partition, and the handle of a row's key; None for any other key."""
+    """Return the table or partition ID and the handle of a row key, or None for other keys."""
     part = part_of(raw_key)
     is_row = part is not None and part.index_id is None and len(raw_key) > RECORD_SIZE
     if part is None or not is_row or not 0 < part.table_id < MAX_TABLE_ID:
@@ -98,9 +98,9 @@ def row_of(raw_key: bytes) -> tuple[int, bytes] | None:
 
 
 def parse_written(text: str) -> bytes | None:
-    """The raw user key that is written as `t100`, `t100_r-625`, `t100_i2_0380…`; else None.
+    """Parse a key written as `t100`, `t100_r-625` or `t100_i2_0380…`; return None if invalid.
 
-    `_end` stands for the key behind all others of the same beginning.
+    The suffix `_end` denotes the upper bound of all keys with the preceding prefix.
     """
     match = _WRITTEN.fullmatch(text)
     if match is None:
@@ -116,22 +116,24 @@ def parse_written(text: str) -> bytes | None:
     return key + (_HIGHEST if tail == "end" else bytes.fromhex(tail))
 
 
-def hash_range(key: bytes, first: bytes = b"", behind: bytes = b"") -> tuple[bytes, bytes]:
-    """The raw user keys [start, end) of a hash's fields `[first, behind)`; empty is no bound."""
+def hash_range(key: bytes, first: bytes = b"", end: bytes = b"") -> tuple[bytes, bytes]:
+    """Return the raw key range of the fields `[first, end)` of a meta hash; empty is unbounded."""
     prefix = META + encode(key) + _HASH_FIELD
-    return prefix + encode(first), prefix + encode(behind) if behind else prefix[:-1] + b"i"
+    return prefix + encode(first), prefix + encode(end) if end else prefix[:-1] + b"i"
 
 
 def string_key(key: bytes) -> bytes:
-    """The raw user key of a value of its own."""
+    """Return the raw user key of a meta string, such as NextGlobalID."""
     return META + encode(key) + _STRING
 
 
 def field_of(raw_key: bytes, key: bytes) -> bytes:
-    """The field that a raw user key of the hash `key` is for; CorruptionError if it is none."""
+    """Return the field name in a raw key of the meta hash `key`, or raise CorruptionError."""
     prefix = META + encode(key) + _HASH_FIELD
     if not raw_key.startswith(prefix):
-        raise CorruptionError(f"{raw_key.hex().upper()} is no field of {key!r}")
+        raise CorruptionError(
+            f"{raw_key.hex().upper()} is not a field of the TiDB meta hash {key!r}"
+        )
     return decode(raw_key[len(prefix) :])
 
 

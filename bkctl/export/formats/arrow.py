@@ -1,8 +1,8 @@
-"""Columns of TiDB's tables as Arrow's, each of the type that holds every value it can have.
+"""Converts TiDB columns to Arrow arrays, choosing a type that holds the column's values.
 
-Some values fit none: what a calendar does not have (0000-00-00) no date, what is no UTF-8 no text,
-and where a column's type was changed a -1 may be left among unsigned numbers. Such a column is made
-`wide` in all files of its table: dates as text, texts as bytes, whole numbers of 64 bits.
+Some values do not fit the natural type: invalid dates such as 0000-00-00, strings that are not
+UTF-8, and negative numbers that a type change left in an unsigned column. Such a column is widened
+(`wide`) in all files of its table: dates become text, text becomes bytes, and integers get 64 bits.
 """
 
 from __future__ import annotations
@@ -34,15 +34,20 @@ _DAY_MICROS = 86400 * 10**6
 
 
 class TooNarrowError(BkctlError):
-    """Columns have values that their types do not hold; `column_ids` are theirs."""
+    """The columns in `column_ids` have values that do not fit their Arrow types."""
 
     def __init__(self, column_ids: Iterable[int]) -> None:
         self.column_ids = tuple(column_ids)
-        super().__init__(f"columns {self.column_ids} have values that their types do not hold")
+        super().__init__(
+            f"the columns with IDs {self.column_ids} have values that do not fit their Arrow types"
+        )
 
 
 def arrays_of(rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]) -> list[pa.Array]:
-    """Columns of rows, those whose ids are in `wide` so; TooNarrowError names all it is about."""
+    """Convert the columns of a row batch to Arrow arrays, widening those with IDs in `wide`.
+
+    Raise TooNarrowError with the IDs of all other columns that need widening.
+    """
     arrays, narrow = [], []
     for column in columns:
         try:
@@ -55,7 +60,7 @@ def arrays_of(rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]) -
 
 
 def type_of(column: Column, *, is_wide: bool = False) -> pa.DataType:
-    """The type of a column."""
+    """Return the Arrow type for a column, or its widened type if `is_wide` is set."""
     kind = column.type.kind
     if kind in _WHOLE:
         if is_wide:
@@ -82,13 +87,13 @@ def type_of(column: Column, *, is_wide: bool = False) -> pa.DataType:
 
 
 def is_bytes(column: Column) -> bool:
-    """Whether a column holds bytes that need not be text."""
+    """Return whether a column holds binary data (BIT or a binary string) rather than text."""
     kind = column.type
     return kind.kind == kinds.BIT or (kind.kind in kinds.TEXTS and kind.charset == _BINARY)
 
 
 def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa.Array:
-    """A column's values; raises TooNarrowError where they need a wide one."""
+    """Convert a column's values to an Arrow array; raise TooNarrowError if it needs widening."""
     kind, values, is_null = column.type.kind, cells.values, cells.is_null
     wanted = type_of(column, is_wide=is_wide)
     mask = is_null if is_null.any() else None
@@ -125,7 +130,7 @@ def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa
 
 
 def binary_array(strings: ByteStrings, is_null: Mask, kind: pa.DataType) -> pa.Array:
-    """Strings as an array of texts or bytes; what is NULL takes no room."""
+    """Convert strings to an Arrow string or binary array, in which NULL values take no space."""
     if is_null.any():
         lengths = np.where(is_null, 0, strings.lengths)
         strings = ByteStrings(strings.data, strings.starts, lengths)
@@ -141,7 +146,7 @@ def _decimals(shown: ByteStrings, is_null: Mask, wanted: pa.DataType) -> pa.Arra
     texts = binary_array(shown, is_null, pa.string())
     if wanted.precision > _MOST_INT64_DIGITS:
         return texts.cast(wanted)
-    # As many digits as a whole number holds: that is several times faster.
+    # The digits fit in an int64, and converting through it is several times faster.
     digits = pc.replace_substring(texts, ".", "") if wanted.scale else texts
     numbers: I64 = digits.cast(pa.int64()).fill_null(0).to_numpy()
     halves = np.stack((numbers, numbers >> 63), axis=1)

@@ -1,11 +1,11 @@
-"""Rows as CSV and as SQL: whole columns are put side by side, not one row after the other.
+"""Formats rows as CSV or SQL, working on entire columns instead of one row at a time.
 
-    CSV   "id","name"         texts in quotes, in them a backslash before each " and \\
-          7,"a \\"word\\""      NULL is \\N without quotes; numbers have none
+    CSV   "id","name"         strings are quoted; a backslash escapes " and \\
+          7,"a \\"word\\""      NULL is \\N; NULL and numbers are not quoted
     SQL   INSERT INTO `orders` (`id`,`name`) VALUES
           (7,'a "word"'),     bytes as x'…'
 
-Both are what TiDB's Lightning, LOAD DATA and mysql read.
+TiDB Lightning can import both formats; LOAD DATA reads the CSV, and the mysql client the SQL.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from bkctl.tidb.values.json_text import json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
 
 _STATEMENT_BYTES = 1 << 20
-"""What a server takes at once, however it is set."""
+"""The target size of an INSERT statement, small enough for any usual server configuration."""
 
 _LENIENT_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
 SQL_MODE = f"STRICT_ALL_TABLES,{_LENIENT_SQL_MODE}"
@@ -42,11 +42,11 @@ _LARGEST_FLOAT = (b"3.4028235e38", b"3.4028234e38")
 """The shortest text of the largest FLOAT, which is out of range, and one that is within range."""
 
 Zone = Callable[[kinds.Moments], kinds.Moments]
-"""Gives the time of day of a zone for TIMESTAMPs, which are in UTC."""
+"""Converts TIMESTAMP values from UTC to the local time of a time zone."""
 
 
 class TextRows(ABC):
-    """Makes the text of rows; `is_random` is that TiDB itself gives them their AUTO_RANDOM ids."""
+    """Formats a table's rows as text; `is_random` means that it has an AUTO_RANDOM column."""
 
     def __init__(
         self,
@@ -62,14 +62,14 @@ class TextRows(ABC):
     @property
     @abstractmethod
     def head(self) -> bytes:
-        """What a file begins with."""
+        """The bytes at the start of each file."""
 
     @abstractmethod
     def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
-        """The text of some rows, in pieces."""
+        """Yield the formatted rows in chunks of bytes."""
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
-        """A column as SQL gives it, unquoted."""
+        """Return a column's values as SQL displays them, without quotes."""
         kind, values = column.type.kind, cells.values
         if kind in kinds.WHOLE:
             mask = cells.is_null if cells.is_null.any() else None
@@ -83,7 +83,7 @@ class TextRows(ABC):
 
 
 class CsvRows(TextRows):
-    """Rows as CSV, with the names of the columns before them."""
+    """Formats rows as CSV, with a header line of column names."""
 
     @property
     def head(self) -> bytes:
@@ -104,12 +104,12 @@ class CsvRows(TextRows):
             else:
                 pieces.append(texts.fill_null(b"\\N") if texts.null_count else texts)
         pieces.append(b"\n")
-        joined = _side_by_side(pieces, len(rows))
+        joined = _concatenate(pieces, len(rows))
         yield _data(joined, 0, len(joined))
 
 
 class SqlRows(TextRows):
-    """Rows as INSERT statements of about a megabyte."""
+    """Formats rows as INSERT statements of about one megabyte each."""
 
     _escapes = (
         (b"\\", b"\\\\"),
@@ -132,11 +132,11 @@ class SqlRows(TextRows):
             pieces.append(b"," if len(pieces) > 1 else b"")
             literals = self._literals(column, cells)
             if column.type.kind == kinds.ENUM and (is_invalid := _is_invalid_enum(cells)).any():
-                literals = [pc.if_else(is_invalid, b"0", _side_by_side(literals, len(rows)))]
+                literals = [pc.if_else(is_invalid, b"0", _concatenate(literals, len(rows)))]
                 has_invalid_enum |= is_invalid
             pieces += literals
         pieces.append(b"),\n")
-        joined = _side_by_side(pieces, len(rows))
+        joined = _concatenate(pieces, len(rows))
         if not has_invalid_enum.any():
             yield from self._statements(joined)
             return
@@ -149,13 +149,13 @@ class SqlRows(TextRows):
     def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
         """Yield INSERT statements for rows that each end with a comma and a newline."""
         names = ",".join(quoted(each.name.text) for each in self._columns)
-        begun = f"INSERT INTO {quoted(self._table)} ({names}) VALUES\n".encode()
+        prefix = f"INSERT INTO {quoted(self._table)} ({names}) VALUES\n".encode()
         ends = np.frombuffer(joined.buffers()[1], np.int32)[joined.offset :][: len(joined) + 1]
         first = 0
         while first < len(joined):
             last = int(np.searchsorted(ends, ends[first] + _STATEMENT_BYTES, "right")) - 1
             last = min(max(last, first + 1), len(joined))
-            yield begun
+            yield prefix
             yield _data(joined, first, last)[:-2]
             yield b";\n"
             first = last
@@ -175,7 +175,7 @@ class SqlRows(TextRows):
             is_ascii = pc.string_is_ascii(texts.view(pa.string())).fill_null(True)
             if is_ascii.false_count:
                 both = (literals, _hexadecimal(column, cells))
-                return [pc.if_else(is_ascii, *(_side_by_side(each, len(texts)) for each in both))]
+                return [pc.if_else(is_ascii, *(_concatenate(each, len(texts)) for each in both))]
         return literals
 
     def _strings(self, texts: pa.Array) -> list[pa.Array | bytes]:
@@ -200,7 +200,7 @@ class SqlRows(TextRows):
         return [pa.array(before, pa.binary()), *literals, pa.array(after, pa.binary())]
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
-        if column.type.kind in kinds.REALS:  # with all digits, to be read again
+        if column.type.kind in kinds.REALS:  # keep all digits, so that values round-trip
             is_single = column.type.kind == kinds.FLOAT
             numbers = kinds.reals(cells.values)
             shown = kinds.real_texts(numbers, is_single=is_single, is_short=False)
@@ -239,28 +239,28 @@ def _hexadecimal(column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
     return _enclosed(texts, b"x'", b"'", b"NULL")
 
 
-def _enclosed(texts: pa.Array, before: bytes, behind: bytes, null: bytes) -> list[pa.Array | bytes]:
-    """Texts between quotes, in pieces to be put side by side; those that are NULL without."""
+def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list[pa.Array | bytes]:
+    """Return pieces that, joined per row, put each string in quotes and write NULL as `null`."""
     if not texts.null_count:
-        return [before, texts, behind]
-    whole = pc.binary_join_element_wise(before, texts, behind, b"")
-    return [whole.fill_null(null)]
+        return [before, texts, after]
+    enclosed = pc.binary_join_element_wise(before, texts, after, b"")
+    return [enclosed.fill_null(null)]
 
 
 def _escaped(texts: pa.Array, escapes: Sequence[tuple[bytes, bytes]]) -> pa.Array:
-    """Texts with what is special in them replaced; nearly always there is little of that."""
+    """Replace special bytes with their escapes, skipping those that do not occur in the batch."""
     data = texts.buffers()[2]
-    whole = b"" if data is None else memoryview(data).obj
-    if not isinstance(whole, bytes):
-        whole = memoryview(data).tobytes() if data is not None else b""
+    contents = b"" if data is None else memoryview(data).obj
+    if not isinstance(contents, bytes):
+        contents = memoryview(data).tobytes() if data is not None else b""
     for special, escape in escapes:
-        if special in whole:
+        if special in contents:
             texts = pc.replace_substring(texts, special, escape)
     return texts
 
 
-def _side_by_side(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
-    """One text for each row, of all its pieces."""
+def _concatenate(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
+    """Concatenate the pieces row by row into one string per row."""
     merged: list[pa.Array | bytes] = []
     for piece in pieces:
         if isinstance(piece, bytes) and merged and isinstance(merged[-1], bytes):
@@ -273,6 +273,6 @@ def _side_by_side(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
 
 
 def _data(texts: pa.Array, first: int, last: int) -> memoryview:
-    """The bytes of the texts `[first, last)`, which are one behind the other."""
+    """Return the contiguous bytes of the strings `[first, last)` of an Arrow array."""
     ends = np.frombuffer(texts.buffers()[1], np.int32)[texts.offset :]
     return memoryview(texts.buffers()[2])[int(ends[first]) : int(ends[last])]

@@ -1,4 +1,4 @@
-"""TIMESTAMPs, which are stored in UTC, as a time zone has them."""
+"""Converts TIMESTAMP values, which TiDB stores in UTC, to a time zone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _UTC = ("", "UTC", "+00:00")
 
 
 def parse_zone(text: str) -> tzinfo:
-    """The zone that is written as Europe/Berlin or +08:00; UsageError for none."""
+    """Parse a time zone such as Europe/Berlin or +08:00; raise UsageError if it is unknown."""
     if found := _OFFSET.fullmatch(text):
         offset = timedelta(hours=int(found[2]), minutes=int(found[3]))
         if offset < timedelta(hours=15):
@@ -30,7 +30,8 @@ def parse_zone(text: str) -> tzinfo:
         return ZoneInfo(text)
     except (ValueError, OSError, KeyError):
         raise UsageError(
-            f"--time-zone {text!a}: no such zone is known here; write Europe/Berlin or +08:00"
+            f"--time-zone {text!a}: unknown time zone; specify a name such as Europe/Berlin or an "
+            "offset such as +08:00"
         ) from None
 
 
@@ -46,7 +47,7 @@ def is_fixed_offset(text: str) -> bool:
 
 @lru_cache(maxsize=1)
 def zone_of(text: str) -> Callable[[Moments], Moments] | None:
-    """What gives TIMESTAMPs the time of a zone; None for UTC."""
+    """Return a function that converts UTC TIMESTAMPs to the time zone `text`, or None for UTC."""
     if text in _UTC:
         return None
     zone = parse_zone(text)

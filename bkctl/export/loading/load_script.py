@@ -120,7 +120,7 @@ _CONNECTING = f"""is_tidb=$(echo 'SELECT {for_tidb("1 +")} 0' | sql '') ||
 """
 _END = r"""
 for name in damaged-rows.txt left-out-tables.txt; do
-  [ ! -e "$directory/$name" ] || warn "the export itself lacks the data that $name lists."
+  [ ! -e "$directory/$name" ] || warn "the export itself is missing the data listed in $name."
 done
 for name in "${chosen[@]}"; do
   is_among "$name" "${seen[@]}" || fail "--table $name: the export has no such table"

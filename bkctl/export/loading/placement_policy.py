@@ -1,4 +1,4 @@
-"""CREATE PLACEMENT POLICY as TiDB shows it, in a comment of its own: no other server has them.
+"""Generates CREATE PLACEMENT POLICY statements, in comments that only TiDB executes.
 
 Source: PlacementSettings in TiDB's meta/model package.
 """
@@ -17,11 +17,11 @@ from bkctl.tidb.schema.table_info import Name
 from bkctl.tidb.tablecodec import hash_range
 
 POLICIES = hash_range(b"Policies")
-"""The raw user keys that have them."""
+"""The raw user key range that holds the placement policies."""
 
 
 class _Policy(Struct, frozen=True):
-    """A PolicyInfo; what is not set is empty, or 0."""
+    """TiDB's PolicyInfo; options that are not set are empty or 0."""
 
     name: Name
     primary_region: str = ""
@@ -39,22 +39,24 @@ class _Policy(Struct, frozen=True):
 
 
 def policies_of(tables: Iterable[ExportedTable]) -> frozenset[str]:
-    """The names of the policies that tables, or partitions of them, refer to."""
+    """Return the lower-case names of the placement policies that the tables or partitions use."""
     found = [table.model.policy for table in tables]
     found += [part.policy for table in tables for part in table.model.partitions]
     return frozenset(each.name.folded for each in found if each is not None)
 
 
 def create_policies(policies: Iterable[bytes], names: frozenset[str]) -> Iterator[tuple[str, str]]:
-    """The names of those policies that are wanted, and the statements that create them.
+    """Yield the name and CREATE statement of each placement policy that is in `names`.
 
-    Raises CorruptionError for what is no PolicyInfo.
+    Raise CorruptionError for an invalid PolicyInfo.
     """
     for encoded in policies:
         try:
             policy = msgspec.json.decode(encoded, type=_Policy)
         except msgspec.MsgspecError as e:
-            raise CorruptionError(f"a placement policy is no PolicyInfo ({e})") from None
+            raise CorruptionError(
+                f"cannot read a placement policy: it is not a valid PolicyInfo ({e})"
+            ) from None
         if policy.name.folded in names:
             yield policy.name.text, _create(policy)
 

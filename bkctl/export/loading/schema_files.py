@@ -1,4 +1,4 @@
-"""The statements that make what rows are loaded into, in files as dumpling writes them."""
+"""Generates the schema files of an export: CREATE statements in Dumpling's file layout."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _HEAD = (
     "/*!40101 SET SQL_MODE=''*/;\n"
     "/*!40103 SET TIME_ZONE='+00:00'*/;\n"
 )
-"""Dates of zeros are allowed, and defaults of TIMESTAMPs are in UTC."""
+"""Session settings that allow zero dates and interpret TIMESTAMP defaults as UTC."""
 
 _NAME_LENGTH = 64
 
 
 class SchemaFiles:
-    """Contents of files by their names; `notes` are what people should know of them.
+    """The schema files of an export: `texts` maps names to contents, and `notes` has warnings.
 
     `setup_files` create the policies and databases, in that order. `table_files` and `view_files`
     map the stem of each of the `tables` to the file that creates it; a view has one of each.
@@ -42,7 +42,7 @@ class SchemaFiles:
         tables: Iterable[ExportedTable],
         policies: Iterable[bytes] = (),
     ) -> None:
-        """Write them; raises CorruptionError for policies that are none."""
+        """Generate all schema files; raise CorruptionError for an invalid placement policy."""
         tables = list(tables)
         self.texts: dict[str, str] = {}
         self.notes: list[str] = []
@@ -59,12 +59,12 @@ class SchemaFiles:
             self._add_table(table)
 
     def add_pairs(self, table: ExportedTable) -> None:
-        """Add the table of keys that are no table's, and its database."""
+        """Add the schema files for the table that holds key-value pairs outside TiDB's tables."""
         self._add_database(DatabaseInfo(0, table.database, {"charset": "utf8mb4"}))
         self._add_table(table)
 
     def _add_database(self, database: DatabaseInfo) -> None:
-        name = f"IF NOT EXISTS {quoted(database.name)}"  # every TiDB has one called test
+        name = f"IF NOT EXISTS {quoted(database.name)}"  # every TiDB already has `test`
         statement = create_database(database.document, name)
         self._add_setup(f"{stem(database.name)}-schema-create.sql", statement)
 
@@ -80,7 +80,7 @@ class SchemaFiles:
             statement = create_statement(model, name, self._constraints(table))
         except UsageError as e:
             self.notes.append(
-                f"table {table.shown_name}: {e}, so there is no statement that creates it"
+                f"table {table.shown_name}: {e}, so the export has no CREATE statement for it"
             )
             return
         file = f"{table.stem}-schema{'' if model.sequence is None else '-sequence'}.sql"
@@ -88,7 +88,7 @@ class SchemaFiles:
         if model.sequence is not None:
             self._add(file, *sequence_statements(model, name, statement))
         elif model.view is not None:
-            # What loads tables first finds one in the view's place, which then goes.
+            # A placeholder table lets other views refer to this view before it is created.
             columns = ",".join(f"{quoted(each.name.text)} int" for each in model.columns)
             self._add(file, f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
             drops = f"DROP TABLE IF EXISTS {name}", f"DROP VIEW IF EXISTS {name}"
@@ -98,19 +98,22 @@ class SchemaFiles:
             self._add(file, portable_statement(model, statement), *_high_counter(model, name))
 
     def _without_columnar(self, table: ExportedTable) -> Table:
-        """The table without indexes that no statement of ours has."""
+        """Return the table without its TiFlash-only indexes, and add a note if it has any."""
         lost = [each.name.text for each in table.model.indexes if each.is_columnar]
         if not lost:
             return table.model
         self.notes.append(
-            f"table {table.shown_name}: is created without {', '.join(lost)}, as only TiFlash has "
-            "such indexes"
+            f"table {table.shown_name}: is created without the indexes {', '.join(lost)}, because "
+            "they require TiFlash"
         )
         left = [each for each in table.model.indexes if not each.is_columnar]
         return replace(table.model, index_info=left)
 
     def _constraints(self, table: ExportedTable) -> Iterator[str]:
-        """Foreign keys; TiDB has a fk_1 in each table, MySQL but one in a database."""
+        """Yield the table's foreign key clauses, renaming those whose names are already taken.
+
+        MySQL requires the names to be unique within a database, TiDB only within a table.
+        """
         for each in table.model.fk_info or ():
             database, name = each.database.text or table.database, each.name.text
             to = quoted(each.table.text)

@@ -1,14 +1,14 @@
-"""Names of exported files, as TiDB's dumpling gives them, so that others load them as they are.
+"""Names exported files as Dumpling does, so that other tools can load them unchanged.
 
     {db}-schema-create.sql
     {db}.{table}-schema.sql            {db}.{table}-schema-view.sql
     {db}.{table}-schema-sequence.sql
-    {db}.{table}.{range:9}{file:4}.csv        and .sql, .parquet; behind it .gz or .zst
-    load.sh, lightning.toml                   only with CSV and SQL; dumpling has no such files
-    metadata                                  written last: without it an export is not whole
+    {db}.{table}.{range:9}{file:4}.csv        or .sql, .parquet; .gz or .zst may follow
+    load.sh, lightning.toml                   only with CSV and SQL; Dumpling has no such files
+    metadata                                  written last; an export without it is incomplete
 
-Names of databases and tables have what a file system may not take as %XX, in UTF-8. Those that are
-too long for one are cut, and end with a hash of all of it.
+Characters in database and table names that are unsafe in file names are escaped as %XX, in UTF-8.
+Names that are too long are truncated and end with a hash of the full name.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ LOAD_SCRIPT, LIGHTNING_CONFIG = "load.sh", "lightning.toml"
 
 _SPECIAL = re.compile(r'[\x00-\x1f%"*./:<>?\\|]|-(?=schema)', re.IGNORECASE)
 _MOST_BYTES = 200
-"""File systems take 255; what stands behind the names, and temporary files, need some of them."""
+"""File systems allow 255 bytes; the rest is reserved for suffixes and temporary names."""
 
 
 def file_name(database: str, table: str, number: int, file: int, ending: str) -> str:
-    """The name of a file with rows: the range's number, and the file's among the range's."""
+    """Return the name of data file number `file` of the key range numbered `number`."""
     return f"{stem(database, table)}.{number:09}{file:04}.{ending}"
 
 
 def stem(*names: str) -> str:
-    """What the files of a database, or of a table in it, begin with."""
-    whole = ".".join(map(_file_safe, names))
-    if len(whole.encode()) <= _MOST_BYTES:
-        return whole
-    digest = hashlib.sha256(whole.encode()).hexdigest()[:12]
-    begun = whole.encode()[: _MOST_BYTES - len(digest) - 1].decode(errors="ignore")
-    return f"{re.sub('%.?$', '', begun)}~{digest}"
+    """Return the escaped file name prefix for a database, or for a database and a table."""
+    joined = ".".join(map(_file_safe, names))
+    if len(joined.encode()) <= _MOST_BYTES:
+        return joined
+    digest = hashlib.sha256(joined.encode()).hexdigest()[:12]
+    prefix = joined.encode()[: _MOST_BYTES - len(digest) - 1].decode(errors="ignore")
+    return f"{re.sub('%.?$', '', prefix)}~{digest}"
 
 
 def _file_safe(name: str) -> str:

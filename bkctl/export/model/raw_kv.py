@@ -1,7 +1,7 @@
-"""Keys that are no table's, as rows of a table of their own: key, value, commit time, expiry.
+"""Exports key-value pairs outside TiDB's tables as rows of key, value, commit time and expiry.
 
-TiKV is used without TiDB, too: then all that it has is pairs. What they are made of is shown by a
-table `tikv`.`pairs`, so that every format has them as it has any other table.
+TiKV is also used without TiDB, and then holds only key-value pairs. They are presented as the table
+`tikv`.`pairs`, so that every output format can treat them like any other table.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _EPOCH = np.datetime64(0, "us")
 
 
 class ExportKeyFormat(str, Enum):
-    """How keys are written; `raw` ones are bytes, the others text."""
+    """The format of exported keys: `raw` writes bytes, and the others write text."""
 
     HEX = "hex"
     ESCAPED = "escaped"
     RAW = "raw"
 
     def shown(self, raw_keys: ByteStrings) -> ByteStrings:
-        """The keys, written so."""
+        """Return the keys in this format."""
         if self is ExportKeyFormat.RAW:
             return raw_keys
         if self is ExportKeyFormat.HEX:
@@ -47,7 +47,7 @@ class ExportKeyFormat(str, Enum):
 
 
 def pairs_table(key_format: ExportKeyFormat, *, is_raw: bool, api_version: int) -> Table:
-    """The table of pairs, with the columns that pairs of the API version have."""
+    """Return the definition of the table `tikv.pairs`, with the columns for this API version."""
     has_ts = not is_raw or api_version == API_V2
     has_expiry = is_raw and api_version in (API_V1TTL, API_V2)
     texts = "binary" if key_format is ExportKeyFormat.RAW else _CHARSET
@@ -73,7 +73,10 @@ def _column(number: int, name: str, kind: FieldType) -> Column:
 
 
 class Pairs:
-    """Some pairs; `commit_ts` and `expiries` (unix seconds, 0 for never) where they have them."""
+    """A batch of key-value pairs, presented as rows of the table `tikv.pairs`.
+
+    `commit_ts` and `expiries` (Unix seconds, 0 for never) are None if the data has none.
+    """
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class Pairs:
 def raw_pairs(
     keys: ByteStrings, values: ByteStrings, api_version: int, key_format: ExportKeyFormat
 ) -> Pairs:
-    """Pairs of raw mode, by their data keys and values as stored; raises CorruptionError."""
+    """Decode stored RawKV data keys and values into a row batch; may raise CorruptionError."""
     shown = key_format.shown
     if api_version == API_V2:
         tails = Tails.read(keys, values)
@@ -119,7 +122,7 @@ def raw_pairs(
 
 
 def _packed(micros: I64) -> I64:
-    """Points in time as TiDB stores them (`values.decode_column`); micros are since 1970."""
+    """Convert microseconds since 1970 to TiDB's packed datetimes (`values.decode_column`)."""
     moment = _EPOCH + micros.astype("timedelta64[us]")
     months = moment.astype("datetime64[M]").astype(np.int64)
     day = (moment.astype("datetime64[D]") - moment.astype("datetime64[M]")).astype(np.int64) + 1

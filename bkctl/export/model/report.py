@@ -1,4 +1,4 @@
-"""What came of an export."""
+"""Defines the report that describes the outcome of an export."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from bkctl.backup.dispatch.range_failure import RangeFailure
 
 
 class TableCounts(Struct, frozen=True):
-    """A table's rows, and the files that they are in; `size` is theirs in bytes."""
+    """The number of exported rows and files of a table, and the files' `size` in bytes."""
 
     database: str
     table: str
@@ -29,11 +29,12 @@ class LeftOutTable(Struct, frozen=True):
 
 
 class ExportReport(Struct, frozen=True):
-    """An export, or with `is_planned` what one would be; `failures` are why it is not whole.
+    """The outcome of an export, or with `is_planned` of a dry run.
 
-    `notes` are what people should know of it; `damaged` are rows that were left out, and why.
-    `backups` are those that it is of, none where stores were read. The tables in `left_out`
-    have no files; they do not keep the export of the others from being completed.
+    `failures` are the key ranges that could not be exported, `notes` are warnings for the user, and
+    `damaged` describes the corrupt rows that were skipped. `backups` names the source backups, and
+    is empty if stores were read. The tables in `left_out` have no files; they do not keep the
+    export of the others from being completed.
     """
 
     to: str
@@ -52,15 +53,15 @@ class ExportReport(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether all is there that was to be."""
+        """Whether the export ran to completion without failed ranges."""
         return not (self.failures or self.is_cancelled or self.is_planned)
 
     @property
     def rows(self) -> int:
-        """All rows."""
+        """The total number of exported rows."""
         return sum(each.rows for each in self.tables)
 
     @property
     def size(self) -> int:
-        """The bytes of all files."""
+        """The total size of the data files in bytes."""
         return sum(each.size for each in self.tables)

@@ -1,4 +1,4 @@
-"""What an export is asked to be, whatever it is of."""
+"""Defines the options of an export, from either stores or backups."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from bkctl.tidb.table_filter import TableFilter
 
 DEFAULT_FILE_SIZE = 256 << 20
 PIECE_SIZE = 8 << 20
-"""What ranges are not cut below: rows take longer to write than pairs, byte for byte."""
+"""The minimum size for splitting key ranges; a row takes longer to export than to back up."""
 
 
 class ExportRequest(Struct, frozen=True):
-    """Where to and how; `tables` None is all but TiDB's own, `rate_limit` bytes a second.
+    """The destination, format and other options of an export.
 
-    `resume` takes up an unfinished one. `allow_gaps` exports what there is of keys that are not
-    all there, `skips_damaged` leaves out rows that make no sense. With `is_now`, stores are
-    exported as of now by this machine's clock, and so with all that they have.
+    If `tables` is None, all tables except system tables are exported. `rate_limit` is in bytes per
+    second. `resume` continues an unfinished export. `allow_gaps` exports the available data even if
+    some key ranges are missing, and `skips_damaged` skips corrupt rows. With `is_now`, stores are
+    exported as of this machine's current time, which includes all their data.
     """
 
     to: StorageSpec
@@ -39,7 +40,7 @@ class ExportRequest(Struct, frozen=True):
     is_now: bool = False
 
     def settings(self) -> dict[str, object]:
-        """What a run that takes it up must have in common with the one that began."""
+        """Return the settings that must be unchanged when the export is resumed."""
         return {
             "format": self.file_format,
             "compression": self.compression,

@@ -1,4 +1,4 @@
-"""What is exported, as columns: rows of a table, or pairs of keys and values."""
+"""Defines the column-wise interface to a batch of table rows or key-value pairs."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 class RowBatch(Protocol):
-    """Some rows, of which each column can be asked for; see
-    `bkctl.tidb.values.table_decoder.TableRows`."""
+    """A batch of rows that is read by column, such as `tidb.values.table_decoder.TableRows`."""
 
     def __len__(self) -> int: ...
 
     def cells(self, column: Column) -> ColumnCells:
-        """One of the columns."""
+        """Return the values of one column for all rows."""

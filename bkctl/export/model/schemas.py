@@ -1,4 +1,4 @@
-"""Databases, tables and placement policies, as an export tells of them beside the rows."""
+"""Reads the databases, tables and placement policies whose definitions an export includes."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def _as_stored(table: TableInfo) -> Document:
 
 
 class Schemas(Struct, frozen=True):
-    """All that there are; policies are JSON.
+    """All databases, tables and placement policies (as JSON) of the exported source.
 
-    `document_of` gives a TableInfo with the counters that the table goes on with.
+    `document_of` returns a table's TableInfo with the next values of its ID counters.
     """
 
     databases: tuple[DatabaseInfo, ...] = ()
@@ -28,7 +28,7 @@ class Schemas(Struct, frozen=True):
 
 
 def read_schemas(schemas: SchemaReader) -> Schemas:
-    """Those that are among the keys; raises CorruptionError for what is none."""
+    """Read all schemas from TiDB's meta keys; raise CorruptionError if they are invalid."""
     schemas.read_counters()
     tables = tuple(schemas.all_tables(keep_unreadable=True))
     policies = tuple(schemas.policies())
@@ -36,9 +36,10 @@ def read_schemas(schemas: SchemaReader) -> Schemas:
 
 
 def schemas_at_end(chain: ChainReader) -> Schemas:
-    """Those at a chain's end; archives of br have no such keys, and tell of them beside the files.
+    """Return the schemas as of the end of a backup chain.
 
-    Raises DamagedBackupError, StorageError.
+    Backups taken by br have no meta keys, so their schemas are read from backupmeta. Raise
+    DamagedBackupError or StorageError if the backup cannot be read.
     """
     schemas = SchemaReader(chain.pairs)
     if schemas.databases:

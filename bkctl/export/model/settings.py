@@ -1,4 +1,4 @@
-"""What export workers are told, beside a backup's task."""
+"""Defines the settings that export workers receive in addition to a backup task."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 
 class ExportSettings(BackupTask, frozen=True):
-    """An export's settings: `tables` is where its ExportedTables are written down.
+    """The export settings for workers; `tables` is the path of the saved ExportedTables.
 
-    Files end once they have `file_size` bytes. Those of a range are numbered by it, from
-    `first_number` on. TIMESTAMPs are shown in `time_zone`, empty for UTC. With `skips_damaged`,
-    rows that make no sense are left out, and listed. `chain` names the backups that are read,
-    oldest first, in `chain_storage`; empty where stores are.
+    A file is finished once it reaches `file_size` bytes. File names contain the number of their key
+    range, counted from `first_number`. TIMESTAMPs are written in `time_zone`, or in UTC if it is
+    empty. With `skips_damaged`, corrupt rows are skipped and listed. `chain` names the source
+    backups in `chain_storage`, oldest first, and is empty if stores are read.
     """
 
     tables: Path = Path()
@@ -42,7 +42,7 @@ class ExportSettings(BackupTask, frozen=True):
 
     @property
     def exported(self) -> ExportedTables:
-        """The tables."""
+        """The tables to export, loaded from the file `tables`."""
         return _load(self.tables)
 
 

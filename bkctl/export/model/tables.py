@@ -1,4 +1,4 @@
-"""The tables that are exported, by the keys that their rows have."""
+"""Selects the tables to export, and maps the keys of rows to their tables."""
 
 from __future__ import annotations
 
@@ -30,23 +30,23 @@ from bkctl.tidb.values.supported_features import (
 )
 from bkctl.tidb.values.table_decoder import data_columns
 
-_OF_NO_TABLE = KeySet.of(
+_NON_TABLE_KEYS = KeySet.of(
     [
         KeyRange(b"", b"mDDLJobHi\xff"),
         KeyRange(b"mDDLJobHj", table_prefix(0)),
         KeyRange(b"u", b""),
     ]
 )
-"""The keys of others, and those of schemas (`bkctl.export.output.row_files`) but for the history
-of DDL jobs, which may be large."""
+"""The keys outside TiDB's tables, except the DDL job history, which can be large. The other meta
+keys are filtered out later (`bkctl.export.output.row_files`)."""
 
 
 class ExportedTable(Struct, frozen=True):
-    """A table, and the ids that its rows' keys have: its own, or its partitions'.
+    """A table to export; `ids` are the table or partition IDs in the keys of its rows.
 
-    `wide` are the ids of columns whose values need it (`bkctl.export.formats.arrow`). `notes`
-    say how its exported definition differs from the original. If `refusal` is set, the table is
-    left out for that reason; it then has no ids, and its model is empty.
+    `wide` has the IDs of the columns that need a wider type (`bkctl.export.formats.arrow`). `notes`
+    say how the exported definition differs from the original. If `refusal` is set, the table is
+    left out for that reason; it then has no IDs, and its model is empty.
     """
 
     database: str
@@ -59,24 +59,24 @@ class ExportedTable(Struct, frozen=True):
 
     @property
     def is_computed(self) -> bool:
-        """Whether all columns are: only statements have rows without any value."""
+        """Whether all columns are generated; only the SQL format can represent such rows."""
         return bool(self.ids) and not data_columns(self.model)
 
     @property
     def shown_name(self) -> str:
-        """What people call it."""
+        """The table's name as `database.table`, for messages."""
         return f"{self.database}.{self.name}"
 
     @property
     def stem(self) -> str:
-        """What its files begin with, and no other's: a.b.c may be b.c of a, or c of a.b."""
+        """The unique prefix of the table's file names, with any dots in the names escaped."""
         return stem(self.database, self.name)
 
 
 class ExportedTables(Struct, frozen=True, dict=True):
-    """All tables of an export; `pairs` is what keys are written to that are no table's.
+    """All tables of an export; `pairs` is the table for keys outside TiDB's tables.
 
-    Without `has_schemas`, all keys are such.
+    Without `has_schemas`, all keys go to `pairs`.
     """
 
     tables: tuple[ExportedTable, ...]
@@ -85,13 +85,13 @@ class ExportedTables(Struct, frozen=True, dict=True):
 
     @cached_property
     def by_id(self) -> dict[int, ExportedTable]:
-        """The tables by the ids in keys."""
+        """The tables, keyed by the table and partition IDs in their row keys."""
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """The table that a part of the key space is written to; None for what is not exported."""
+        """Return the table that receives the keys of `part`, or None if they are not exported."""
         if part is None or part.table_id < 0 or not self.has_schemas:
-            return self.pairs  # others may have keys like tee_time_r7, which are of no table
+            return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key
         return self.by_id.get(part.table_id) if part.index_id is None else None
 
     @property
@@ -101,22 +101,22 @@ class ExportedTables(Struct, frozen=True, dict=True):
             return ALL_KEYS
         parts = (TablePart(each) for each in self.by_id)
         rows = KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
-        return rows if self.pairs is None else rows | _OF_NO_TABLE
+        return rows if self.pairs is None else rows | _NON_TABLE_KEYS
 
     def save(self, path: Path) -> None:
-        """Write them down for the workers."""
+        """Write the tables to a JSON file for the workers."""
         path.write_bytes(msgspec.json.encode(self))
 
     @classmethod
     def load(cls, path: Path) -> ExportedTables:
-        """Read what `save` wrote."""
+        """Read the tables from a file that `save` wrote."""
         return msgspec.json.decode(path.read_bytes(), type=cls)
 
 
 def chosen_tables(
     schemas: Schemas, wanted: TableFilter | None
 ) -> Iterator[tuple[TableInfo, ExportedTable]]:
-    """The tables that are wanted, by default all but TiDB's own; views and sequences, too.
+    """Yield the tables, views and sequences that match `wanted`; by default all but system tables.
 
     A table that bkctl cannot export is yielded with its `refusal`. Raises UsageError if the filter
     selects no table.
@@ -127,7 +127,10 @@ def chosen_tables(
         if (not info.database.is_system if wanted is None else info.matches(wanted))
     ]
     if wanted is not None and not selected:
-        raise UsageError(f"--filter {' '.join(wanted.texts)}: no table fits; write db.table")
+        raise UsageError(
+            f"--filter {' '.join(wanted.texts)}: no table fits this filter. Specify tables as "
+            "db.table; * is a wildcard"
+        )
     supported: list[tuple[TableInfo, Table]] = []
     for info in selected:
         try:
@@ -170,7 +173,7 @@ def pairs_as_table(
     is_raw: bool,
     api_version: int,
 ) -> ExportedTable:
-    """What keys are written to that are no table's; it has a name that none of the `others` has."""
+    """Return the table for keys outside TiDB's tables, with a name that is not in `others`."""
     model = pairs.pairs_table(key_format, is_raw=is_raw, api_version=api_version)
     taken = {each.name.lower() for each in others if each.database.lower() == pairs.DATABASE}
     name = pairs.TABLE
@@ -180,5 +183,5 @@ def pairs_as_table(
 
 
 def databases_of(found: Iterable[TableInfo]) -> list[DatabaseInfo]:
-    """The databases of tables, each once."""
+    """Return the distinct databases of the given tables."""
     return list({info.database.id: info.database for info in found}.values())

@@ -1,4 +1,4 @@
-"""Where an export may go: a folder of its own, apart from what is read."""
+"""Checks that an export goes to its own directory, outside the stores or backups it reads."""
 
 from __future__ import annotations
 
@@ -15,40 +15,49 @@ from bkctl.storage.url import StorageSpec
 
 
 def folder_of(spec: StorageSpec) -> tuple[StorageSpec, str]:
-    """The place that the folder is in, and its name there; UsageError for a whole bucket.
+    """Split an export destination into its parent location and its directory name.
 
-    A symbolic link stands for what it leads to.
+    Symbolic links are resolved. Raise UsageError for the root of a file system or bucket.
     """
     if spec.scheme == "noop":
         return spec, "export"
     if spec.scheme == "local":
         path = PurePosixPath(os.path.realpath(spec.path))
         if not path.name:
-            raise UsageError("--to /: name a folder in it, like /export")
+            raise UsageError(
+                "--to /: cannot export into the root directory; specify a subdirectory such "
+                "as /export"
+            )
         return replace(spec, path=str(path.parent)), path.name
     place = PurePosixPath(spec.prefix)
     if not place.name:
         shown = f"{spec.scheme}://{spec.bucket}"
-        raise UsageError(f"--to {shown}: name a folder in it, like {shown}/export")
+        raise UsageError(
+            f"--to {shown}: cannot export into the root of a bucket; specify a prefix such as "
+            f"{shown}/export"
+        )
     parent = "" if str(place.parent) == "." else str(place.parent)
     return replace(spec, prefix=parent), place.name
 
 
 def check_apart_from_stores(to: StorageSpec, stores: Iterable[Path]) -> None:
-    """Raise UsageError where an export would go into a store, which is only read."""
+    """Raise UsageError if the export directory is inside a store, which bkctl never writes to."""
     if to.scheme != "local":
         return
     folder = Path(os.path.realpath(to.path))
     for store in stores:
         real = Path(os.path.realpath(store))
         if folder.is_relative_to(real.parent if real.name == "db" else real):
-            raise UsageError(f"--to {to.path}: lies in the store {store}; give another --to")
+            raise UsageError(
+                f"--to {to.path}: cannot export into the store {store}; specify a directory "
+                "outside it"
+            )
 
 
 def check_apart_from_backups(to: StorageSpec, backups: StorageSpec, storage: Storage) -> None:
-    """Raise UsageError where an export would go into a backup, or be taken for one.
+    """Raise UsageError if the export would be inside a backup, or be mistaken for one.
 
-    `storage` is that of the backups.
+    `storage` is the opened repository that `backups` specifies.
     """
     if (to.scheme, to.bucket, to.option("endpoint")) != (
         backups.scheme,
@@ -58,14 +67,14 @@ def check_apart_from_backups(to: StorageSpec, backups: StorageSpec, storage: Sto
         return
     try:
         first, *others = PurePosixPath(_path(to)).relative_to(_path(backups)).parts
-    except ValueError:  # it is elsewhere, or the same place, where there is something
+    except ValueError:  # outside the repository, or its root, which is refused as not empty
         return
     is_backup = any(storage.stat(f"{first}/{name}") for name in (META_NAME, LOCK_NAME))
     # If the URL is that of a single backup, its subdirectories are not listed as unfinished ones.
     if is_backup or not (others or storage.stat(META_NAME)):
         raise UsageError(
-            f"--to {to}: lies among the backups of --storage, and would be taken for one; give "
-            "another --to"
+            f"--to {to}: cannot export among the backups of --storage, where the export would be "
+            "mistaken for a backup; specify a location outside the repository"
         )
 
 

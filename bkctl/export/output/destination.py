@@ -1,13 +1,12 @@
-"""The folder that an export goes to: taken by one run, whole once it has its `metadata`.
+"""Manages the directory of an export, which one run locks and the file `metadata` completes.
 
-    backup.lock     who began it, and with what settings: it goes when all is written
-    running.lock    who writes there now (`bkctl.repository.locking.lease`)
-    checkpoint/     the ranges that are finished, for a run that takes the export up again
-    wide.json       columns that need a type of their own (`bkctl.export.formats.arrow`)
+    backup.lock     the process that started the export, and its settings; removed at the end
+    running.lock    the process that is writing now (`bkctl.repository.locking.lease`)
+    checkpoint/     the finished key ranges, for `--resume`
+    wide.json       columns that need a wider type (`bkctl.export.formats.arrow`)
     metadata        written last
 
-To the storage an export is a folder like a backup's, so that it is made, sent and taken up again as
-one.
+The directory is laid out like a backup's, so that the same code creates, uploads and resumes it.
 """
 
 from __future__ import annotations
@@ -38,14 +37,14 @@ _SHOWN = {
     "sha256": "backupmeta of SHA-256",
     "stores": "the stores",
 }
-"""What people call settings that are no options of the same name."""
+"""The names in messages of the settings that have no option of the same name."""
 
 Wide = dict[int, frozenset[int]]
-"""Columns by the ids of their tables."""
+"""Maps a table ID to the IDs of its columns that need a wider type."""
 
 
 class Destination:
-    """The folder, and what a run does there."""
+    """The directory of an export, with the operations to lock, resume and finalize it."""
 
     def __init__(self, storage: Storage, name: str) -> None:
         self.storage, self.name = storage, name
@@ -54,16 +53,18 @@ class Destination:
 
     @property
     def where(self) -> str:
-        """The folder, for messages."""
+        """The URL of the directory, for messages."""
         return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
 
     def begun(self) -> Mapping[str, object]:
-        """The settings of an unfinished export that lies here; empty if there is none."""
+        """Return the settings of the unfinished export in this directory, or {}
+        if there is none.
+        """
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
     def begun_backup(self) -> str | None:
-        """The backup that an unfinished export is of; None if there is none."""
+        """Return the name of the backup that an unfinished export reads, or None."""
         backups = self.begun().get("backups")
         return str(backups[-1]) if isinstance(backups, list) and backups else None
 
@@ -71,32 +72,39 @@ class Destination:
     def taken(
         self, settings: Mapping[str, object], notify: Callable[[str], None], *, resumes: bool
     ) -> Iterator[None]:
-        """The folder is this run's within the block.
+        """Claim and lock the directory for this run until the block ends.
 
-        Raises UsageError where it is not free, or was begun otherwise, RepositoryLockedError where
-        another run writes there. `notify` is told of a lock that a dead run has left.
+        Raise UsageError if it is not empty or has an export with different settings, and
+        RepositoryLockedError if another run is writing to it. `notify` receives a message about a
+        stale lock.
         """
         if self.is_begun(resumes=resumes):
             self._check_same(settings)
         else:
             self.backup_dir.claim(claim_info(_COMMAND, settings))
-        of = Lockable(self._named(_RUNNING), f"the export {self.name}")
-        with repository_lock(self.storage, _COMMAND, notify=notify, of=of) as self._lock:
+        lockable = Lockable(self._named(_RUNNING), f"the export {self.name}")
+        with repository_lock(self.storage, _COMMAND, notify=notify, of=lockable) as self._lock:
             yield
 
     def is_begun(self, *, resumes: bool) -> bool:
-        """Whether there is something to take up; UsageError where anything is in the way."""
+        """Return whether there is an export to resume; raise UsageError for any other contents."""
         present = {info.name.removeprefix(self._named("")) for info in self.backup_dir.list_files()}
         if METADATA in present:
-            raise UsageError(f"{self.where}: holds a whole export already; give another --to")
+            raise UsageError(
+                f"{self.where}: the directory already holds a complete export; specify "
+                "another directory with --to"
+            )
         if not present:
             return False
         if META_NAME in present or not self.begun():
-            raise UsageError(f"{self.where}: is not empty ({min(present)}); give another --to")
+            raise UsageError(
+                f"{self.where}: the directory is not empty ({min(present)}); specify a new or "
+                "empty directory with --to"
+            )
         if not resumes:
             raise UsageError(
-                f"{self.where}: holds an unfinished export; --resume goes on with it, or give "
-                "another --to"
+                f"{self.where}: the directory holds an unfinished export; pass --resume to "
+                "continue it, or specify another directory with --to"
             )
         return True
 
@@ -106,12 +114,13 @@ class Destination:
             if begun.get(name) != settings.get(name):
                 shown = _SHOWN.get(name, f"--{name.replace('_', '-')}")
                 raise UsageError(
-                    f"{self.where}: was begun with {shown} {_text(begun.get(name))}, now it is "
-                    f"{_text(settings.get(name))}; give the same, or another --to"
+                    f"{self.where}: cannot resume the export: it was started with {shown} "
+                    f"{_text(begun.get(name))}, but this run has {_text(settings.get(name))}. Use "
+                    "the original settings, or specify another directory with --to"
                 )
 
     def wide(self) -> Wide:
-        """The columns that an earlier run has found to need it."""
+        """Return the columns that an earlier run found to need a wider type."""
         if self.storage.stat(self._named(_WIDE)) is None:
             return {}
         return msgspec.json.decode(self.storage.read(self._named(_WIDE)), type=Wide)
@@ -119,7 +128,7 @@ class Destination:
     def keep_finished(
         self, ranges: Sequence[BackupRange], is_raw: bool, wide: Wide
     ) -> list[FinishedRange]:
-        """What earlier runs have finished of a plan; all else goes, but what is `wide` stays."""
+        """Return the ranges that earlier runs finished, delete the other files, and save `wide`."""
         own = (_RUNNING, _WIDE)
         finished = keep_finished(self.storage, self.backup_dir, ranges, is_raw, others=own)
         if wide:
@@ -127,21 +136,21 @@ class Destination:
         return finished
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove files."""
+        """Delete the named files from the export directory."""
         self.storage.delete_all(map(self._named, names))
 
     def write(self, name: str, text: str) -> None:
-        """Write a small file."""
+        """Write a small text file into the export directory."""
         self.storage.write(self._named(name), text.encode())
 
     def read(self, name: str) -> str:
-        """Read one."""
+        """Return the contents of a small text file in the export directory."""
         return self.storage.read(self._named(name)).decode(errors="replace")
 
     def finish(self, metadata: str, named: Iterable[str]) -> None:
-        """Make the export whole, which has the files `named`; what only runs need goes.
+        """Finalize the export: keep the files `named`, write `metadata`, and delete the work files.
 
-        Raises StorageError where one of them is not there, or another run has taken the folder.
+        Raise StorageError if a named file is missing, or if another run has taken over the lock.
         """
         if self.storage.discards:
             return
@@ -149,7 +158,10 @@ class Destination:
         self.storage.discard_staging(self.name)
         found = {info.name for info in self.backup_dir.list_files()}
         if missing := sorted(wanted - found):
-            raise StorageError(f"{self.where}: {missing[0]} is gone; check what else writes there")
+            raise StorageError(
+                f"{self.where}: cannot finalize the export: {missing[0]} is gone. Check "
+                "whether another process deletes files in this directory"
+            )
         if self._lock is not None:
             self._lock.check()
         others = found - wanted - {self._named(LOCK_NAME), self._named(_RUNNING)}

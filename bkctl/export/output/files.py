@@ -1,4 +1,4 @@
-"""Files of rows as they grow: each is made beside its destination, and saved once it is full."""
+"""Writes CSV, SQL and Parquet data files locally, before they are saved to the destination."""
 
 from __future__ import annotations
 
@@ -27,36 +27,36 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 ENDINGS = {"none": "", "gzip": ".gz", "zstd": ".zst"}
-"""How texts may be compressed, and what that adds to a file's name."""
+"""The compression methods for text files, and their file name extensions."""
 
 _OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 _GROUP_BYTES, _GROUP_ROWS = 16 << 20, 1 << 20
-"""A row group of Parquet is written once it has one of these; all of it is in memory until then."""
+"""A Parquet row group is buffered in memory until it reaches either limit."""
 
 
 class RowsFile(Protocol):
-    """A file of rows that is being written; see `bkctl.backup.worker.uploader.Unfinished`."""
+    """A data file that is being written; see `bkctl.backup.worker.uploader.Unfinished`."""
 
     @property
     def plain_bytes(self) -> int:
-        """About how large it is, before it is compressed."""
+        """The approximate size of the file before compression, in bytes."""
 
     @property
     def size(self) -> int:
-        """What of it is written."""
+        """The number of bytes written to the file so far."""
 
     def write(self, rows: RowBatch) -> None:
-        """Append rows; raises what they raise, and StorageError."""
+        """Append rows; raise StorageError, or the error from decoding a row."""
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """Complete it."""
+        """Flush and close the file, and return its path and size."""
 
     def abandon(self) -> None:
-        """Remove it."""
+        """Close and delete the unfinished file."""
 
 
 class OutputFile:
-    """A new local file, encrypted with a cipher if there is one; failures are StorageErrors."""
+    """A new local file, encrypted if a cipher is set; I/O errors raise StorageError."""
 
     def __init__(
         self, path: Path, grown: Callable[[int], None] | None, staging_cipher: Cipher | None = None
@@ -74,7 +74,7 @@ class OutputFile:
             raise self._error(e) from None
 
     def write(self, data: Any) -> int:
-        """Append bytes, whatever holds them."""
+        """Append the bytes of any buffer object, and return their number."""
         view = memoryview(data).cast("B")
         try:
             self._file.write(view if self._encryptor is None else self._encryptor.update(view))
@@ -86,14 +86,14 @@ class OutputFile:
         return view.nbytes
 
     def tell(self) -> int:
-        """Where the next bytes go."""
+        """Return the current write position."""
         return self.size
 
     def flush(self) -> None:
-        """Nothing has to be read before the end."""
+        """Do nothing, because the file is not read before it is closed."""
 
     def close(self) -> None:
-        """Complete the file."""
+        """Flush and close the file."""
         self.closed = True
         try:
             self._file.close()
@@ -101,7 +101,7 @@ class OutputFile:
             raise self._error(e) from None
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """Close the file, and say what it is."""
+        """Close the file, after syncing it if `sync` is set, and return its path, size and IV."""
         if sync:
             try:
                 self._file.flush()
@@ -112,17 +112,19 @@ class OutputFile:
         return FinishedSst(self.path, self.size, b"", self._iv)
 
     def abandon(self) -> None:
-        """Remove the file."""
-        with contextlib.suppress(OSError):  # what is left to be written may find no room
+        """Close and delete the unfinished file."""
+        with contextlib.suppress(OSError):  # flushing fails if the disk is full
             self._file.close()
         self.path.unlink(missing_ok=True)
 
     def _error(self, error: OSError) -> StorageError:
-        return StorageError(f"{self.path}: cannot be written: {reason_of(error)}{advice_on(error)}")
+        return StorageError(
+            f"{self.path}: cannot write the export file: {reason_of(error)}{advice_on(error)}"
+        )
 
 
 class TextFile:
-    """CSV or SQL, perhaps compressed."""
+    """A CSV or SQL data file, optionally compressed."""
 
     def __init__(self, output: OutputFile, text: TextRows, compression: str) -> None:
         self._output, self._text = output, text
@@ -152,7 +154,7 @@ class TextFile:
 
 
 class ParquetFile:
-    """Parquet, whose row groups are made in memory."""
+    """A Parquet data file, whose row groups are buffered in memory."""
 
     def __init__(
         self,
@@ -162,7 +164,10 @@ class ParquetFile:
         compression: str,
         group_bytes: int = _GROUP_BYTES,
     ) -> None:
-        """The columns whose ids are in `wide` are written so; `group_bytes` is the most at once."""
+        """Start the file, widening the columns with IDs in `wide`.
+
+        `group_bytes` limits the size of a row group.
+        """
         import pyarrow.parquet as pq  # slow to load, and other formats do without
 
         self._output, self._columns, self._wide = output, columns, wide
@@ -183,7 +188,7 @@ class ParquetFile:
         return self._output.size
 
     def write(self, rows: RowBatch) -> None:
-        """Raises TooNarrowError, too."""
+        """Append rows; raise TooNarrowError if a column needs a wider type."""
         arrays = arrays_of(rows, self._columns, self._wide)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         self._batches.append(batch)
@@ -199,7 +204,7 @@ class ParquetFile:
         return self._output.finish(sync=sync)
 
     def abandon(self) -> None:
-        self._writer.is_open = False  # or it would write its end once it is forgotten
+        self._writer.is_open = False  # or the writer's finalizer would write the footer
         self._output.abandon()
 
     def _write_group(self) -> None:
@@ -216,7 +221,7 @@ class _Sink(Protocol):
 
 
 class _Zipped:
-    """Compresses what is written into an output, which stays open."""
+    """Writes a gzip stream to an output file, and leaves that file open when it is closed."""
 
     def __init__(self, output: OutputFile) -> None:
         self._output, self._stream = output, zlib.compressobj(6, wbits=31)

@@ -1,8 +1,7 @@
-"""The files of one range of an export: where one ends and the next begins, and what goes into it.
+"""Writes the rows of one key range of an export into data files.
 
-A file holds rows of one table, and ends once it is large enough. What a row's key or value says
-that TiDB would not have written fails the range; or, if damage is to be passed over, costs that
-row, which is then listed in a file of its own.
+A file holds rows of one table, and is finished once it is large enough. A corrupt row fails the
+range; with `--skip-damaged` the row is skipped instead, and listed in a separate file.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
     from bkctl.store.db.database import Database
 
 DAMAGED = "damaged-rows"
-"""What files begin with that list rows that were left out, and what is called their table."""
+"""The name prefix, and the placeholder table name, of the files that list skipped rows."""
 
 _BATCH_BYTES = 16 << 20
 _SHOWN_NUMBER = 8
@@ -50,16 +49,16 @@ _MARK, _LEAST_MARK = 9, 0xF7
 
 
 class TooNarrowColumnError(BkctlError):
-    """Columns have values that their types do not hold: their table is to be written anew.
+    """Some columns need a wider type, so their table must be exported again.
 
-    The message is the table's id, and those of the columns.
+    The message is the table ID followed by the column IDs.
     """
 
     kind = "too_narrow"
 
 
 class RowFiles:
-    """Writes what a range holds; see `bkctl.backup.worker.messages.RangeOutput`."""
+    """Writes the rows of one key range to files; see `bkctl.backup.worker.messages.RangeOutput`."""
 
     room = _BATCH_BYTES
 
@@ -78,11 +77,11 @@ class RowFiles:
 
     @property
     def total_bytes(self) -> int:
-        """The bytes of the files, before they are compressed."""
+        """The total size of the files before compression, in bytes."""
         return self._saved_bytes + (0 if self._file is None else self._file.plain_bytes)
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Entries of what is not exported are passed over."""
+        """Write the rows in a batch of scanned entries, skipping keys that are not exported."""
         for part, piece in by_part(batch):
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
@@ -92,7 +91,7 @@ class RowFiles:
                     self._write_entries(table, entries, values)
 
     def write_raw(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append pairs of raw mode."""
+        """Write a batch of RawKV key-value pairs."""
         table = self._tables.of(None)
         assert table is not None
         task = self._task
@@ -132,7 +131,7 @@ class RowFiles:
     def _write_table(
         self, table: ExportedTable, raw_keys: ByteStrings, stored: ByteStrings
     ) -> None:
-        """Write rows of a table; without those that make no sense, if that is asked for."""
+        """Write rows of a table, skipping corrupt rows if the task allows that."""
         for _ in range(_FEW_DAMAGED):
             if not len(raw_keys):
                 return
@@ -142,7 +141,7 @@ class RowFiles:
             except DamagedRowError as e:
                 what = f"{_row_name(table, raw_keys[e.row])}: {e}"
                 if not self._task.skips_damaged:
-                    error = CorruptionError(f"row {what}; --skip-damaged leaves it out")
+                    error = CorruptionError(f"row {what}; pass --skip-damaged to skip corrupt rows")
                     error.raw_key = raw_keys[e.row]
                     raise error from None
                 self._damaged.append(what)
@@ -150,7 +149,7 @@ class RowFiles:
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
             else:
                 return
-        # Where there are many, each half has only its own to be read again for.
+        # With many corrupt rows, split the batch so that each retry decodes fewer rows.
         half, count = len(raw_keys) // 2, len(raw_keys)
         for start, stop in ((0, half), (half, count)):
             self._write_table(table, raw_keys.slice(start, stop), stored.slice(start, stop))
@@ -203,7 +202,7 @@ class RowFiles:
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
-        """Have a file completed and saved beside the scan."""
+        """Pass a file to the saver, which finishes and stores it concurrently with the scan."""
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes
 
@@ -226,7 +225,7 @@ class RowFiles:
 
 
 class _List:
-    """A small file of lines."""
+    """A small text file that lists skipped rows, one per line."""
 
     def __init__(self, output: OutputFile, lines: list[str]) -> None:
         self._output = output
@@ -248,7 +247,10 @@ def export_raw(
     saver: Saver,
     advance: Callable[[int, int], None],
 ) -> list[PendingFile]:
-    """Write a range of raw pairs into files; raises as `RowFiles`, and what `advance` raises."""
+    """Export a key range of RawKV data, and return its files.
+
+    Errors from `RowFiles` and from `advance` are passed on.
+    """
     files = RowFiles(task, number, brange, saver)
     bounds = brange.data_start_key, brange.data_end_key
     scanner = RawScanner(database, task.family, *bounds, task.raw_layout)
@@ -263,7 +265,7 @@ def export_raw(
 
 
 def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
-    """The values of entries, wherever they are kept."""
+    """Return the entries' values, merging inlined values with those from the default CF."""
     short = entries.short_values
     if not len(long_values):
         return short
@@ -278,7 +280,7 @@ def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
 
 
 def _row_name(table: ExportedTable, raw_key: bytes) -> str:
-    """A row as commands take it: `shop.orders_r7`."""
+    """Return a row's key in the form that bkctl's commands accept, such as `shop.orders_r7`."""
     part = (
         next(each.name.text for each in table.model.partitions if _is_of(raw_key, each.id))
         if table.model.partitions
@@ -296,10 +298,10 @@ def _is_of(raw_key: bytes, table_id: int) -> bool:
 
 
 def are_schemas(raw_keys: ByteStrings) -> Mask:
-    """Which of the raw user keys are TiDB's schemas, and not metrics/1 or the like.
+    """Return a mask of the raw user keys that are TiDB meta keys, unlike `metrics/1`, say.
 
-    Those are m, a name in groups of eight, each with its mark (F7 to FF), the kind, perhaps a
-    field.
+    A meta key is `m`, a name in groups of eight bytes that each end with a marker (F7 to FF), a
+    type, and possibly a field.
     """
     found = np.zeros(len(raw_keys), np.bool_)
     long = np.flatnonzero(raw_keys.lengths > _MARK)

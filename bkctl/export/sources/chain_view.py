@@ -1,4 +1,4 @@
-"""A chain of backups, read as a store's view is: what the newest of them shows of each key."""
+"""Presents a backup chain like a store snapshot, with the newest version of each key."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _GROUP = 9
 
 
 class ChainView(Database):
-    """Scans the records of a chain; nothing of it is opened with RocksDB."""
+    """A Database that scans the SST files of a backup chain, without using RocksDB."""
 
     def __init__(self, spec: StorageSpec, names: Sequence[str], cipher: Cipher | None) -> None:
         self._storage = open_storage(spec)
@@ -40,10 +40,10 @@ class ChainView(Database):
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        """Backups have no locks, which is all that is read so."""
+        """Return an empty scan: only the lock CF is read this way, and backups have no locks."""
         if family != "lock":
-            raise ValueError(f"records of {family} are read as columns")
-        return _Nothing()
+            raise ValueError(f"column family {family} of a backup must be read with scan_columns")
+        return _EmptyScan()
 
     def scan_columns(
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
@@ -54,7 +54,7 @@ class ChainView(Database):
 
 
 class ChainColumns(ColumnScan):
-    """A scan of one family of a chain."""
+    """A vectorized scan of one column family of a backup chain."""
 
     def __init__(self, records: ChainRecords, lower: bytes, upper: bytes) -> None:
         self._records, self._end = records, upper
@@ -67,7 +67,7 @@ class ChainColumns(ColumnScan):
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from None
 
     def take_stored(self) -> Stored | None:
-        """Backups have the values themselves."""
+        """Return the next batch; backups store values inline, so there is nothing to resolve."""
         read = self.take()
         return None if read is None else (read[0], StoredValues(read[1]))
 
@@ -78,18 +78,18 @@ class ChainColumns(ColumnScan):
         self._rows = self._records.scan(_without_ts(key), self._end)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """None: values of backups are scanned for."""
+        """Return None: backups have no point lookups, so the caller must scan for the values."""
         return None
 
 
 def _without_ts(data_key: bytes) -> bytes:
-    """Where the versions of a key begin, if it is of one: backups are cut at user keys."""
+    """Return a data key without its timestamp, if it has one; backup files split at user keys."""
     is_versioned = len(data_key[1:]) % _GROUP == TS_SIZE
     return data_key[:-TS_SIZE] if is_versioned else data_key
 
 
-class _Nothing:
-    """No records."""
+class _EmptyScan:
+    """A scan that returns no records."""
 
     def take(self, count: int) -> list[tuple[bytes, bytes]]:
         return []

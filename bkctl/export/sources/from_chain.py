@@ -1,4 +1,4 @@
-"""Exports a chain of backups as of its end, from its files alone."""
+"""Exports a backup chain as of its last backup timestamp, using only the backup files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _WRITE, _DEFAULT = "write", "default"
 
 
 class ChainContents:
-    """What a chain of backups has to be exported."""
+    """The tables and key ranges to export from a backup chain; implements `Contents`."""
 
     minority: tuple[int, ...] = ()
     refused: tuple[RangeFailure, ...] = ()
@@ -54,7 +54,7 @@ class ChainContents:
     def __init__(
         self, spec: StorageSpec, reader: ChainReader, request: ExportRequest, cipher: Cipher | None
     ) -> None:
-        """Plan it; raises UsageError for what the chain does not have, and what reading it does."""
+        """Plan the export; raise UsageError if the chain does not have the requested data."""
         self._spec, self._request, self._cipher = spec, request, cipher
         meta = reader.newest[1]
         self.backups, self.end_ts = reader.backups, reader.end_ts
@@ -85,8 +85,8 @@ class ChainContents:
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
         executor, name = context.executor, claimed.backup_dir.name
-        left = list(left_of(self.ranges, claimed.spans(self.has_plain_keys)))
-        ranges = balance(left, self._files, self._request.jobs, PIECE_SIZE)
+        remaining = list(left_of(self.ranges, claimed.spans(self.has_plain_keys)))
+        ranges = balance(remaining, self._files, self._request.jobs, PIECE_SIZE)
         with staging_folder(storage, name, self._request.work_dir) as staging:
             to = folder_of(self._request.to)[0]
             if self._request.rate_limit is not None:
@@ -124,14 +124,15 @@ class ChainContents:
                 executor.dismiss()
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
-        """What the chain lacks of the keys; UsageError unless that is allowed."""
+        """Yield a note for each gap in the chain; raise UsageError unless gaps are allowed."""
         missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.whole
-        lines = list(_lacking(self.tables, missing, reader.backups[-1]))
+        lines = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
         if lines and not self._request.allow_gaps:
             more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
-            choose = "--filter chooses tables, " if self.tables.tables else ""
+            choose = "select other tables with --filter, or " if self.tables.tables else ""
             raise UsageError(
-                f"{self._spec}: {lines[0]}{more}; {choose}--allow-gaps exports what there is"
+                f"{self._spec}: {lines[0]}{more}; {choose}pass --allow-gaps to export the "
+                "available data"
             )
         yield from lines
 
@@ -150,29 +151,29 @@ def chain_contents(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> Iterator[ChainContents]:
-    """The chain that ends with a backup, as `open_chain` finds it; raises what that does."""
+    """Open the backup chain that `open_chain` selects, and yield its contents to export."""
     with open_storage(spec) as storage:
         check_apart_from_backups(request.to, spec, storage)
         reader = open_chain(storage, name, at, store_id=store_id, cipher=cipher)
         yield ChainContents(spec, reader, request, cipher)
 
 
-def _lacking(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:
-    """A line for each table that a backup does not have all of, and one for all other keys."""
+def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:
+    """Yield a message for each table with missing keys, and one for all other missing keys."""
     others, of_tables = list[KeyRange](), dict[str, list[KeyRange]]()
     for keys in missing.ranges:
         table = tables.by_id.get(table_of(keys.start_key) or 0)
         (others if table is None else of_tables.setdefault(table.stem, [])).append(keys)
     for table in tables.tables:
-        if lacks := of_tables.get(table.stem):
+        if gaps := of_tables.get(table.stem):
             parts = (TablePart(each) for each in table.ids)
-            is_all = lacks == list(
+            is_all = gaps == list(
                 KeySet.of(KeyRange(each.prefix, each.end) for each in parts).ranges
             )
-            what = "nothing of it is" if is_all else f"keys {KeySet(tuple(lacks))} are not"
-            yield f"table {table.shown_name}: {what} in {backup}"
+            what = "none of its rows are" if is_all else f"keys {KeySet(tuple(gaps))} are not"
+            yield f"table {table.shown_name}: {what} in backup {backup}"
     if others:
-        yield f"keys {KeySet(tuple(others))} are not in {backup}"
+        yield f"keys {KeySet(tuple(others))} are not in backup {backup}"
 
 
 def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
@@ -184,10 +185,10 @@ def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
 
 
 def _live(file: BackupFile, has_plain_keys: bool) -> LiveFile:
-    """A backup's file as plans of stores know files."""
+    """Describe a backup file as a LiveFile, so that the planner for stores can estimate sizes."""
     first = DATA_PREFIX + file.start_key
     if not has_plain_keys:
-        # What begins before TiDB's schemas mostly has those, and nothing else.
+        # A file that starts before TiDB's meta keys usually contains only meta keys.
         start = META if file.start_key < META < file.end_key else file.start_key
         first = DATA_PREFIX + encode(start) + bytes(TS_SIZE)
     return LiveFile(0, _WRITE, 1, file.size, first, first, 0)

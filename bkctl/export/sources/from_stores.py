@@ -1,4 +1,4 @@
-"""Exports stores as of a moment, be they those of a dead cluster, with no backup in between."""
+"""Exports rows directly from stores as of a timestamp, even if their cluster is offline."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ from bkctl.tidb.tablecodec import table_of
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
-_BEHIND_RAW_KEYS = DATA_PREFIX + b"s"
+_RAW_KEYS_END = DATA_PREFIX + b"s"
 _LARGE, _SMALL = 64 << 20, 256 << 10
 
 
 class StoreContents:
-    """What pinned stores have to be exported."""
+    """The tables and key ranges to export from store snapshots; implements `Contents`."""
 
     backups: tuple[str, ...] = ()
 
@@ -64,7 +64,7 @@ class StoreContents:
         storage: Storage,
         is_cancelled: Callable[[], bool],
     ) -> None:
-        """Plan it; raises what planning a backup does, and RangesFailedError for missing keys."""
+        """Plan the export like a backup; raise RangesFailedError if key ranges are missing."""
         stores = opened.stores
         store_id = stores.ident.store_id if request.store_id is None else request.store_id
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
@@ -91,8 +91,8 @@ class StoreContents:
             schemas, export, is_raw=scope.is_raw, api_version=scope.api_version
         )
         if policies_of(self.tables.tables):
-            with peek(POLICIES) as told:
-                schemas = replace(schemas, policies=tuple(told.policies()))
+            with peek(POLICIES) as reader:
+                schemas = replace(schemas, policies=tuple(reader.policies()))
         self.schemas = schemas
         self._is_now = export.is_now
         if self.tables.has_schemas:
@@ -117,50 +117,62 @@ class StoreContents:
         return self._estimates[brange.view].of(brange)
 
     def close(self) -> None:
-        """Close what `size_of` has opened."""
+        """Close the files that `size_of` opened."""
         for each in self._estimates:
             each.close()
 
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Raises BkctlError where commits turn out to be newer than `now`."""
+        """Export the remaining ranges; raise BkctlError if the local clock is behind the data."""
         result = run_plan(self._job, self._read, claimed, context, specify)
         if self._is_now and not result.cancelled:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)
         return result
 
     def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
-        """TiDB's schemas; where they are missing, and may be, all keys are exported as pairs."""
+        """Read TiDB's schemas; with `may_be_missing`, return none if they are unavailable.
+
+        Without schemas, all keys are exported as key-value pairs.
+        """
         try:
             with peek() as schemas:
                 return read_schemas(schemas)
         except SourceError as e:
             if not may_be_missing:
                 raise
-            self.notes.append(f"{e}: if there are any, their rows are exported as keys and values")
+            self.notes.append(f"{e}: any table rows are exported as keys and values instead")
             return Schemas()
 
     def _lost(self, lost: Iterable[UncoveredKeys]) -> Iterator[str]:
-        """What damaged files of a store cost."""
+        """Yield a message for each key range that is lost because a store file is corrupt."""
         for each in lost:
             table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
-            of = "" if table is None else f"table {table.shown_name}: "
-            yield f"{of}keys {KeySet((each.keys,))}: {each.reason}"
+            prefix = "" if table is None else f"table {table.shown_name}: "
+            yield f"{prefix}keys {KeySet((each.keys,))}: {each.reason}"
 
     def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: BackupRequest) -> Iterator[str]:
-        """What the stores do not have of the keys."""
+        """Yield a note for each gap in the stores; raise RangesFailedError unless allowed."""
         lines: dict[str, None] = {}
         for each in uncovered:
             table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
             if table is None:
-                lines[f"keys {KeySet((each.keys,))} are not here: {each.reason}"] = None
+                lines[
+                    (f"keys {KeySet((each.keys,))} are not in the specified stores: {each.reason}")
+                ] = None
             else:
-                lines[f"table {table.shown_name}: not all of it is here: {each.reason}"] = None
+                lines[
+                    (
+                        f"table {table.shown_name}: some of its rows are not in the specified "
+                        f"stores: {each.reason}"
+                    )
+                ] = None
         if lines and not request.allow_gaps:
             first = next(iter(lines))
             more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
-            raise RangesFailedError(f"{first}{more}; --allow-gaps exports what there is")
+            raise RangesFailedError(
+                f"{first}{more}; pass --allow-gaps to export the available data"
+            )
         yield from lines
 
 
@@ -174,7 +186,10 @@ def store_contents(
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
 ) -> Iterator[StoreContents]:
-    """The stores of a request, pinned within the block; raises as `take_backup` does."""
+    """Snapshot the requested stores, and yield their contents to export.
+
+    The errors are those of `take_backup`.
+    """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
     with Opened(partial(open_request, request, executor, is_cancelled, notify)) as opened:
@@ -184,18 +199,18 @@ def store_contents(
 
 
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
-    """Say what else there is than was asked for: transactions, or raw pairs.
+    """Yield a warning if the stores also have data of the other mode (RawKV or transactional).
 
-    Raises UsageError where there is only that.
+    Raise UsageError if they have only RawKV data and `--raw` is not set.
     """
     files = [file for source in stores.sources for file in source.live_files()]
     has_transactions = any(
         file.family == "write" and file.largest_key >= DATA_PREFIX for file in files
     )
-    # API V1 has values of transactions in the same place as raw pairs.
+    # In API V1, transactional values and RawKV data share the default CF.
     start, end = DATA_PREFIX, b""
     if scope.api_version == API_V2:
-        start, end = _RAW_KEYS, _BEHIND_RAW_KEYS
+        start, end = _RAW_KEYS, _RAW_KEYS_END
     has_values = any(
         file.family == "default"
         and file.largest_key >= start
@@ -205,75 +220,82 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
     if scope.is_raw:
         if has_transactions and scope.api_version != API_V2:
             yield (
-                f"{stores.path}: has transactions; their long values look like raw pairs, so leave "
-                "--raw out if all of it is theirs"
+                f"{stores.path}: the store has transactional data, whose default CF values --raw "
+                "exports as if they were RawKV data. Omit --raw if the store has no RawKV data"
             )
         return
     if not has_transactions and has_values:
-        raise UsageError(f"{stores.path}: has no transactions, but raw pairs; add --raw")
+        raise UsageError(
+            f"{stores.path}: the store has only RawKV data and no transactional data; add --raw"
+        )
     if has_values and scope.api_version == API_V2:
-        yield f"{stores.path}: may have raw pairs, too; --raw exports them"
+        yield (
+            f"{stores.path}: the store may also have RawKV data; export that separately with --raw"
+        )
 
 
 def check_has_versions(stores: Stores, scope: Scope) -> None:
-    """Raise UsageError where versions as of then may be collected, by what TiDB has written."""
+    """Raise UsageError if the GC safe point that TiDB stored is later than the export timestamp."""
     if scope.has_plain_keys or not may_have_schemas_in(stores):
         return
     point = stored_safe_point(stores)
     if point is not None and point > scope.end_ts:
         raise UsageError(
-            f"{stores.path}: garbage collection came as far as {format_ts(point)}: rows as of "
-            f"{format_ts(scope.end_ts)} may be gone; give a later --at, or export a backup of then"
+            f"{stores.path}: cannot export as of {format_ts(scope.end_ts)}: the GC safe point is "
+            f"{format_ts(point)}, so older row versions may have been garbage-collected. Specify "
+            "a later --at, or export a backup from that time"
         )
 
 
 def check_clock(stores: Stores, end_ts: int, newest_ts: int) -> None:
-    """Raise where stores that do not run have commits of the time after now.
+    """Raise BkctlError if stopped stores have commits later than this machine's current time.
 
-    Then this machine's clock is wrong, and what came last was left out.
+    The clock is then wrong, and the export has missed the most recent commits.
     """
     if newest_ts in (0, MAX_TS) or newest_ts <= end_ts:
         return
-    is_dead = not any(source.is_live for source in stores.sources)
-    if is_dead and is_ahead(newest_ts, time.time()):
+    is_stopped = not any(source.is_live for source in stores.sources)
+    if is_stopped and is_ahead(newest_ts, time.time()):
         shown = format_ts(newest_ts)
         raise BkctlError(
-            f"{stores.path}: has commits of {shown}, which lies ahead of this machine's clock, and "
-            f"they were left out; export it to another --to with --at {newest_ts}"
+            f"{stores.path}: the export is missing the latest commits: the store has commits at "
+            f"{shown}, which is ahead of this machine's clock. Export again to another --to with "
+            f"--at {newest_ts}"
         )
 
 
 class Estimates:
-    """Sizes of the ranges of one store; nothing is opened before the first is asked for.
+    """Estimates the sizes of a store's key ranges, opening files only when necessary.
 
-    Of a large range, the files that lie in it tell. A small one may share its files with others:
-    then their indexes tell which blocks it has, and if those are few, its records are read.
+    A large range is estimated from the sizes of the SST files in it. A small range may share files
+    with other ranges, so its blocks are found through the SST indexes; if there are only a few, its
+    records are read.
     """
 
     def __init__(self, reads: StoreReads) -> None:
         self._reads = reads
-        self._begun = Sizes(reads.files, reads.blobs)
+        self._file_sizes = Sizes(reads.files, reads.blobs)
         self._tables: Tables | None = None
         self._database: Database | None = None
 
     def of(self, brange: BackupRange) -> int:
-        """About how many bytes a range has; raises what reading the store does."""
-        begun = self._begun.of(brange)
-        if begun >= _LARGE or self._reads.view.place:
-            return begun
+        """Return the approximate size of a key range in bytes."""
+        from_files = self._file_sizes.of(brange)
+        if from_files >= _LARGE or self._reads.view.place:
+            return from_files
         lower, upper = brange.data_start_key, brange.data_end_key
-        found = sum(self._within(family, lower, upper) for family in ("write", "default"))
-        return self._counted(lower, upper) if found < _SMALL else found
+        found = sum(self._block_bytes(family, lower, upper) for family in ("write", "default"))
+        return self._record_bytes(lower, upper) if found < _SMALL else found
 
     def close(self) -> None:
-        """Close what was opened."""
+        """Close the SST files and the database that were opened for estimates."""
         for each in (self._tables, self._database):
             if each is not None:
                 each.close()
         self._tables = self._database = None
 
-    def _within(self, family: str, lower: bytes, upper: bytes) -> int:
-        """The bytes of all blocks that can have keys of a range."""
+    def _block_bytes(self, family: str, lower: bytes, upper: bytes) -> int:
+        """Return the total size of the SST blocks that may contain keys in `[lower, upper)`."""
         if self._tables is None:
             self._tables = Tables(self._reads.view.db_dir)
         found = 0
@@ -286,8 +308,8 @@ class Estimates:
                     found += table.stored_bytes(*table.blocks(lower, upper)) if len(table) else 0
         return found
 
-    def _counted(self, lower: bytes, upper: bytes) -> int:
-        """The bytes of a range's records."""
+    def _record_bytes(self, lower: bytes, upper: bytes) -> int:
+        """Scan `[lower, upper)`, and return the total size of its keys and values."""
         if self._database is None:
             self._database = open_database(self._reads.view.db_dir, self._reads.view.source)
         found = 0

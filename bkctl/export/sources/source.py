@@ -1,4 +1,4 @@
-"""What can be exported: a chain of backups, or stores."""
+"""Defines the interface shared by the two export sources: backup chains and stores."""
 
 from __future__ import annotations
 
@@ -23,78 +23,80 @@ from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 
 Specify = Callable[[BackupTask], BackupTask]
-"""Makes an export's task of a backup's."""
+"""Converts a backup task into an export task."""
 
 
 class Contents(Protocol):
-    """What is exported, planned and ready to be read; timestamps are TSOs."""
+    """The planned data of an export, ready to be read; timestamps are TSOs."""
 
     @property
     def tables(self) -> ExportedTables:
-        """What is exported of which keys."""
+        """The tables to export, and the keys that belong to each."""
 
     @property
     def databases(self) -> Sequence[DatabaseInfo]:
-        """Those of the tables."""
+        """The databases to write schema files for."""
 
     @property
     def schemas(self) -> Schemas:
-        """All that is known of tables; of placement policies, those that the tables refer to."""
+        """The schemas of all tables, and at least the placement policies that they use."""
 
     @property
     def refused(self) -> Sequence[RangeFailure]:
-        """What is known to fail before anything is read."""
+        """The key ranges that are known to fail before any data is read."""
 
     @property
     def ranges(self) -> Sequence[BackupRange]:
-        """What is read, in key order."""
+        """The key ranges to read, in key order."""
 
     @property
     def end_ts(self) -> int:
-        """As of when."""
+        """The timestamp as of which the data is exported."""
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are."""
+        """Whether keys are stored unencoded and without a timestamp."""
 
     @property
     def settings(self) -> Mapping[str, object]:
-        """What tells it from others."""
+        """The values that identify this source, which must match when an export is resumed."""
 
     @property
     def notes(self) -> Sequence[str]:
-        """What people should know."""
+        """Warnings for the user."""
 
     @property
     def backups(self) -> tuple[str, ...]:
-        """The chain, oldest first; none where stores are read."""
+        """The names of the backups in the chain, oldest first; empty if stores are read."""
 
     @property
     def minority(self) -> tuple[int, ...]:
-        """Regions of which fewer than a majority of voters are available."""
+        """The IDs of the Regions for which the available stores have no Raft quorum."""
 
     @property
     def lost(self) -> Sequence[str]:
-        """What is left out for damage, before any row is read."""
+        """Messages about key ranges that are skipped because of corrupt files."""
 
     def size_of(self, brange: BackupRange) -> int:
-        """About how many bytes a range has where it is read."""
+        """Return the approximate size of a key range in the source, in bytes."""
 
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Export what is left; errors of single ranges are in the result."""
+        """Export the unfinished key ranges; errors of individual ranges are in the result."""
 
 
 def tables_to_export(
     schemas: Schemas, request: ExportRequest, *, is_raw: bool, api_version: int
 ) -> tuple[ExportedTables, list[DatabaseInfo]]:
-    """The tables that are wanted, and what has keys that are no table's; and the databases.
+    """Return the tables to export, including the table for other keys, and their databases.
 
-    Raises UsageError where there is nothing that a filter takes.
+    Raise UsageError if the filter selects no table.
     """
     if request.tables is not None and not schemas.tables:
-        raise UsageError("--filter: there are no schemas of TiDB's tables here; leave it out")
+        raise UsageError(
+            "--filter: cannot select tables because the source has no TiDB schemas; omit --filter"
+        )
     chosen = list(chosen_tables(schemas, request.tables))
     tables = tuple(table for _, table in chosen)
     if request.tables is not None:

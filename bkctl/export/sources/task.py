@@ -1,4 +1,4 @@
-"""What export workers are told: a backup's task, whose ranges become files of rows."""
+"""Defines the worker task of an export: a backup task that writes rows instead of SST files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ExportTask(ExportSettings, frozen=True):
-    """Makes files of rows."""
+    """A worker task that writes key ranges as CSV, SQL or Parquet files."""
 
     @property
     def reused_codec(self) -> str:
@@ -40,7 +40,7 @@ class ExportTask(ExportSettings, frozen=True):
         return export_raw(self, number, brange, database, saver, advance)
 
     def note_at_hand(self, view: int) -> None:
-        """Damaged files of backups are found without RocksDB."""
+        """Do nothing when reading backups, whose corrupt files are identified without RocksDB."""
         if not self.chain:
             super().note_at_hand(view)
 

@@ -1,7 +1,7 @@
-"""The place of a restored directory: what may be there before, and how it comes to be there.
+"""Validates the target directory of a restore, and moves the finished store into place.
 
-All is made in a private folder beside it, which gets its name, or changes places with it, in one
-step.
+The store is built in a private directory next to the target, and then atomically renamed to the
+target or exchanged with it.
 """
 
 from __future__ import annotations
@@ -27,34 +27,43 @@ _TEMPORARY = ".bkctl-tmp-"
 
 
 class TargetDirectory(Struct, frozen=True):
-    """Where the store is to be: `path` is real, and new or empty unless there is an `older` one."""
+    """The target of a restore: a resolved path that is absent or empty, unless `older` is set.
+
+    `older` is the earlier restore at that path, which `--update` replaces.
+    """
 
     path: Path
     older: RestoredDirectory | None = None
 
     def has_all_of(self, wanted: Held) -> bool:
-        """Whether it holds all that is wanted; UsageError where it holds anything else, too."""
+        """Return whether the directory already contains exactly the wanted backup chain.
+
+        Raise UsageError if it has a different key range, a later backup or another source's data.
+        """
         if self.older is None:
             return False
         held = self.older.held
         if (held.start_key, held.end_key) != (wanted.start_key, wanted.end_key):
             raise UsageError(
-                f"{self.path} holds other keys than are asked for; give the same --start-key and "
-                "--end-key, or another --to"
+                f"cannot update {self.path}: it was restored with a different key range. Pass the "
+                "same --start-key and --end-key, or restore into a new directory with --to"
             )
         last, asked = held.backups[-1], wanted.backups[-1]
         is_later = (last.end_ts or 0) > (asked.end_ts or 0)
         if is_later or not last.is_of_same_data(asked):
-            why = "ends later than" if is_later else "is of other data than"
+            why = (
+                "ends later than" if is_later else "is from a different cluster, store or mode than"
+            )
             raise UsageError(
-                f"{self.path} holds backup {last.name}, which {why} {asked.name}; give another "
-                "--to, or remove the directory first"
+                f"cannot update {self.path}: it holds backup {last.name}, which {why} "
+                f"{asked.name}. Restore into a new directory with --to, or remove the directory "
+                "first"
             )
         return held.backups == wanted.backups
 
 
 def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDirectory:
-    """Look at what is at `request.target`; UsageError unless the store can be put there."""
+    """Validate `request.target` and return it; raise UsageError if it cannot be restored into."""
     path = Path(os.path.realpath(request.target))
     older: RestoredDirectory | None = None
     try:
@@ -62,63 +71,76 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
             if request.update and path.is_dir():
                 older = RestoredDirectory(path)
             else:
-                advice = " (or --update)" if is_restored(path) else ""
+                advice = (
+                    ", or pass --update to update the earlier restore" if is_restored(path) else ""
+                )
                 raise UsageError(
-                    f"{path} exists and is not an empty directory; give another --to{advice}"
+                    f"{path} exists and is not an empty directory. Specify a new or empty "
+                    f"directory with --to{advice}"
                 )
     except OSError as e:
-        raise UsageError(f"{path}: cannot be read ({reason_of(e)}); check --to") from None
+        raise UsageError(
+            f"{path}: cannot read the target directory: {reason_of(e)}. Check --to"
+        ) from None
     if os.path.ismount(path):
-        raise UsageError(f"{path} is a mount point; give a directory below it with --to")
+        raise UsageError(
+            f"cannot restore into {path}: it is a mount point. Specify a subdirectory of it "
+            "with --to"
+        )
     if local_root is not None and path.is_relative_to(os.path.realpath(local_root)):
-        raise UsageError(f"{path} lies in the repository itself; give another --to")
+        raise UsageError(
+            f"cannot restore into {path}: it is inside the backup repository. Specify a "
+            "directory outside the repository with --to"
+        )
     return TargetDirectory(path, older)
 
 
 def held_by(plan: RestorePlan, request: RestoreRequest) -> Held:
-    """What the directory will hold."""
+    """Return the backup chain and key range that the directory will contain after the restore."""
     backups = tuple(HeldBackup.of(backup) for backup in plan.chain)
     return Held(backups, request.start_key, request.end_key)
 
 
 @contextmanager
 def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
-    """A folder beside the target, gone at the end; so are parents made for it, on failure.
+    """Yield a private work directory next to the target, and clean it up afterwards.
 
-    What was fetched stays, unless the block has closed the folder, and is in the next one for the
-    same target; `notify` is told so.
+    Parent directories created for it are removed if the restore fails. Unless the caller has closed
+    the work directory, fetched files are kept for the next restore to the same target, and `notify`
+    receives a message about them.
     """
-    made: list[Path] = []
+    created_parents: list[Path] = []
     parent = target.path.parent
     try:
         with _making(parent):
-            _make_parents(parent, made)
+            _make_parents(parent, created_parents)
         folder = PrivateFolder(f"{target.path.name}{_TEMPORARY}", parent, _making, kept=FETCHED)
         try:
             if target.older is not None and not can_exchange(folder.path):
                 raise UsageError(
-                    f"{parent}: this file system cannot exchange two directories in one step, "
-                    "which --update needs; give another --to"
+                    f"{parent}: cannot use --update because this file system cannot exchange two "
+                    "directories atomically. Restore into a new directory with --to"
                 )
             yield folder
         finally:
             folder.leave()
             if folder.path.exists():
                 notify(
-                    f"what was fetched is kept in {folder.path}: the next restore to "
-                    f"{target.path} goes on from there"
+                    f"the files fetched so far are kept in {folder.path}; the next restore to "
+                    f"{target.path} will reuse them"
                 )
     finally:
         if not target.path.exists():
-            for path in reversed(made):
+            for path in reversed(created_parents):
                 with suppress(OSError):
                     path.rmdir()
 
 
 def publish(db_dir: Path, target: TargetDirectory) -> None:
-    """Put the finished store where it belongs, in one step; an older one is in its place then.
+    """Atomically move the finished store to the target; a replaced store ends up in `db_dir`.
 
-    Raises StorageError where something else is there by now, or was written to it: that stays.
+    Raise StorageError, and leave the target unchanged, if another process has created or modified
+    it during the restore.
     """
     path = target.path
     try:
@@ -131,13 +153,16 @@ def publish(db_dir: Path, target: TargetDirectory) -> None:
             os.rename(db_dir, path)
             _sync(path.parent)
     except UsageError as e:
-        raise StorageError(f"{e}; nothing is restored") from None
+        raise StorageError(f"{e}; nothing was restored") from None
     except OSError as e:
         if e.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
             raise StorageError(
-                f"{path}: was made or filled meanwhile; nothing is restored"
+                f"{path}: another process created or wrote to the target directory during the "
+                "restore; nothing was restored"
             ) from None
-        raise StorageError(f"{path}: cannot be made ({reason_of(e)}); check --to") from None
+        raise StorageError(
+            f"{path}: cannot create the target directory: {reason_of(e)}. Check --to"
+        ) from None
 
 
 @contextmanager
@@ -146,7 +171,7 @@ def _making(place: Path) -> Iterator[None]:
         yield
     except OSError as e:
         raise UsageError(
-            f"{e.filename or place}: cannot be made ({reason_of(e)}); check --to"
+            f"{e.filename or place}: cannot create the directory: {reason_of(e)}. Check --to"
         ) from None
 
 

@@ -1,8 +1,8 @@
-"""Which of TiDB's tables can get their rows back: those that are laid out as in the backup.
+"""Selects the TiDB tables that `--as-new` can restore: those whose schema matches the backup.
 
-TiDB finds rows by the id of their table, and reads them by its columns and indexes. So a table must
-have kept all of that, and its rows and indexes go together. Schemas and counters of ids stay as
-they are, and so do TiDB's own tables, and those that are newer than the backup.
+TiDB finds rows by table ID and decodes them by the table's columns and indexes, so all of these
+must be unchanged, and rows must be restored together with their indexes. Schemas, ID counters,
+system tables and tables created after the backup are never written.
 """
 
 from __future__ import annotations
@@ -24,59 +24,72 @@ from bkctl.tidb.tablecodec import TablePart
 
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
-_LEAVE_OUT = "leave it out with --filter '!{}', or see docs/undo.md"
+_LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/undo.md"
 
 
 class OverwriteScope(Struct, frozen=True):
-    """The raw user keys that may be written, and the tables among them, as the cluster has them."""
+    """The raw user keys that may be written, and the current schemas of the tables among them."""
 
     keys: KeySet
     tables: tuple[TableInfo, ...] = ()
 
     def check(self, now: Reader) -> None:
-        """Raise ClusterError where a table was changed since."""
+        """Raise ClusterError if any of the tables was altered after the scope was determined."""
         if not self.tables:
             return
-        # Only their databases: writers may be waiting.
+        # Read only the databases of these tables, because writers may be blocked by the locks.
         schemas, databases = SchemaReader(now.pairs), {each.database.id for each in self.tables}
         own = [database for database in schemas.databases if database.id in databases]
         found = {table.id: table for database in own for table in schemas.tables(database)}
         for table in self.tables:
             current = found.get(table.id)
-            what = "it was dropped, or moved" if current is None else change_between(table, current)
+            what = (
+                "the table was dropped or moved to another database"
+                if current is None
+                else change_between(table, current)
+            )
             if what:
-                raise ClusterError(f"table {table.full_name} was changed meanwhile: {what}")
+                raise ClusterError(
+                    f"table {table.full_name} was changed during the restore: {what}"
+                )
 
 
 def scope_of(
     chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
 ) -> OverwriteScope:
-    """What of a window a chain of backups can put back into a cluster that `now` reads.
+    """Return the keys and tables within `window` that can be reset from the backup chain.
 
-    Raises UsageError where that would do harm to a table.
+    `now` reads the target cluster. Raise UsageError if the restore would corrupt a table.
     """
     asked = KeySet.of([window])
-    whole = chain.coverage.whole
+    covered = chain.coverage.whole
     _check_keyspaces(now, asked)
     if counter_in(now) is None:
         if wanted is not None or (asked & OF_TIDB and _is_of_tidb(chain)):
             raise UsageError(
-                "the cluster has no TiDB, and the tables are TiDB's; leave --as-new out to "
-                "restore them with their schemas"
+                "cannot restore TiDB tables with --as-new: the cluster has no TiDB. Omit "
+                "--as-new to restore the tables together with their schemas"
             )
-        return OverwriteScope(asked & whole)
-    others = KeySet(()) if wanted is not None else (asked & whole) - OF_TIDB
-    # Tables that the backup was to leave out are no matter; those that it lost some of are.
-    known = whole | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
-    then = [table for table in _tables_of(chain, wanted) if _keys_of(table) & asked & known]
-    if not then and (wanted is not None or not others):
-        raise UsageError("the backup tells of no table that has any of these keys")
+        return OverwriteScope(asked & covered)
+    others = KeySet(()) if wanted is not None else (asked & covered) - OF_TIDB
+    # Skip tables that the backup excluded on purpose, but not tables in which it has gaps.
+    known = covered | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
+    backup_tables = [
+        table for table in _tables_of(chain, wanted) if _keys_of(table) & asked & known
+    ]
+    if not backup_tables and (wanted is not None or not others):
+        raise UsageError(
+            "nothing to restore: the backup has no table that matches the requested key "
+            "range and filter"
+        )
     found = SchemaReader(now.pairs)
     by_id = {table.id: table for table in found.all_tables()}
-    tables = [_same(table, by_id) for table in then]
-    for table in then:
-        _check_whole(table, asked, whole)
-    keys = KeySet.of(chained.from_iterable(_keys_of(table).ranges for table in then)) & asked
+    tables = [_match_current_table(table, by_id) for table in backup_tables]
+    for table in backup_tables:
+        _check_fully_covered(table, asked, covered)
+    keys = (
+        KeySet.of(chained.from_iterable(_keys_of(table).ranges for table in backup_tables)) & asked
+    )
     return OverwriteScope(others | keys, tuple(tables))
 
 
@@ -86,7 +99,7 @@ def _is_of_tidb(chain: ChainReader) -> bool:
 
 
 def _tables_of(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:
-    """The tables at the backup's end that have rows, without TiDB's own."""
+    """Yield the backup's tables that store rows and match `wanted`, without system tables."""
     for table in chain.tables():
         is_wanted = wanted is None or wanted.takes(table.database.name, table.name)
         if is_wanted and has_rows(table) and not table.database.is_system:
@@ -94,47 +107,49 @@ def _tables_of(chain: ChainReader, wanted: TableFilter | None) -> Iterator[Table
 
 
 def _keys_of(table: TableInfo) -> KeySet:
-    """Its rows, and the entries of its indexes: what is left of others is no matter."""
+    """Return the key ranges of a table's rows and current indexes, ignoring dropped indexes."""
     indexes = (None, *(index.id for index in table.indexes))
     parts = (TablePart(own, index) for own in table.physical_ids for index in indexes)
     return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
 
 
-def _same(then: TableInfo, by_id: dict[int, TableInfo]) -> TableInfo:
-    """The table as the cluster has it; UsageError if it is not laid out as it was."""
-    name, now = then.full_name, by_id.get(then.id)
+def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> TableInfo:
+    """Return the cluster's schema for a backed-up table; raise UsageError if it is incompatible."""
+    name, now = in_backup.full_name, by_id.get(in_backup.id)
     leave_out = _LEAVE_OUT.format(name)
     if now is None:
-        again = any(table.full_name.lower() == name.lower() for table in by_id.values())
-        what = "was truncated, or dropped and made again," if again else "was dropped"
+        name_exists = any(table.full_name.lower() == name.lower() for table in by_id.values())
+        what = "was truncated, or dropped and re-created," if name_exists else "was dropped"
         raise UsageError(f"table {name} {what} since the backup; {leave_out}")
-    if what := change_between(then, now):
-        raise UsageError(f"table {name} is not as in the backup: {what}; {leave_out}")
+    if what := change_between(in_backup, now):
+        raise UsageError(
+            f"table {name} has a different schema than in the backup: {what}; {leave_out}"
+        )
     if is_cached(now):
         raise UsageError(
-            f"table {name} is cached, so TiDB would not see its rows; first ALTER TABLE {name} "
-            "NOCACHE"
+            f"table {name} is cached, so TiDB would not see the restored rows; first run ALTER "
+            f"TABLE {name} NOCACHE"
         )
     return now
 
 
-def _check_whole(table: TableInfo, asked: KeySet, whole: KeySet) -> None:
-    """Raise UsageError where rows would come back without the entries of their indexes."""
+def _check_fully_covered(table: TableInfo, asked: KeySet, covered: KeySet) -> None:
+    """Raise UsageError if only some of a table's rows and index entries would be restored."""
     keys = _keys_of(table)
-    if missing := (keys & asked) - whole:
+    if missing := (keys & asked) - covered:
         raise UsageError(
-            f"the backup does not have all of table {table.full_name}: keys {missing}; name "
-            f"another, or {_LEAVE_OUT.format(table.full_name)}"
+            f"the backup does not have all of table {table.full_name}: keys {missing} are "
+            f"missing. Specify a different backup, or {_LEAVE_OUT.format(table.full_name)}"
         )
     if table.indexes and (keys - asked):
         raise UsageError(
-            f"--start-key and --end-key cut table {table.full_name}, whose rows and indexes go "
-            f"together; give --filter '{table.full_name}' instead"
+            f"--start-key and --end-key cover only part of table {table.full_name}, whose rows "
+            f"and indexes must be restored together. Use --filter '{table.full_name}' instead"
         )
 
 
 def _check_keyspaces(now: Reader, asked: KeySet) -> None:
-    """Raise UsageError where a keyspace of API V2 has a TiDB of its own."""
+    """Raise UsageError if the requested keys include an API V2 keyspace that has its own TiDB."""
     for keys in (asked & KeySet((_KEYSPACES,))).ranges if now.layout.api_version else ():
         start = keys.start_key
         while first := next(now.pairs(start, keys.end_key), None):
@@ -142,7 +157,7 @@ def _check_keyspaces(now: Reader, asked: KeySet) -> None:
             if counter_in(now, keyspace) is not None:
                 number = int.from_bytes(keyspace[1:], "big")
                 raise UsageError(
-                    f"keyspace {number} has a TiDB of its own, whose tables are not known here; "
-                    "choose other keys with --start-key and --end-key"
+                    f"keyspace {number} has a TiDB of its own, and --as-new cannot check the "
+                    "schemas of its tables. Exclude the keyspace with --start-key and --end-key"
                 )
             start = (int.from_bytes(keyspace, "big") + 1).to_bytes(_KEYSPACE_SIZE, "big")

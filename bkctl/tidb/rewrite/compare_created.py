@@ -1,7 +1,8 @@
-"""Compares a table that was created with the one that it is to be like.
+"""Compares a table that TiDB has just created with the table in the backup.
 
-What rows and indexes depend on must be the same, or their bytes would be read for something else.
-All else is worth a word: an older TiDB passes over what it does not know.
+Everything that the encoding of rows and indexes depends on must match, or the restored bytes would
+be misinterpreted. Other differences are only reported: an older TiDB ignores options that it does
+not know.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from bkctl.tidb.schema.table_info import (
     Table,
 )
 
-_TOLD_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
+_REPORTED_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
 _OPTIONS = {
     "comment": "comment",
     "auto_id_cache": "AUTO_ID_CACHE",
@@ -32,42 +33,42 @@ _OPTIONS = {
     "collate": "collation",
     "ttl": "TTL",
 }
-"""Of Table, what has no effect on what is stored."""
+"""The fields of Table that do not affect stored data, with their names for messages."""
 
 
 def differences(old: Table, new: Table) -> Iterator[str]:
-    """Why rows and indexes of `old` cannot be put into `new`."""
+    """Yield each reason why the rows and indexes of `old` cannot be loaded into `new`."""
     if (old.pk_is_handle, old.is_common_handle) != (new.pk_is_handle, new.is_common_handle):
-        yield f"its primary key is {'not ' if old.is_clustered else ''}clustered"
+        yield f"the primary key is {'not ' if old.is_clustered else ''}clustered"
     elif old.common_handle_version != new.common_handle_version:
-        yield "its clustered index is of another version"
+        yield "the clustered index has a different version"
     # Columns can lose their primary key flag in ALTER TABLE, so the keys themselves are compared.
     if _names(old.primary_columns) != _names(new.primary_columns):
-        yield "its primary key has other columns"
-    ours, theirs = _shown_columns(old), _shown_columns(new)
-    if _names(ours) != _names(theirs):
-        yield "it has other columns"
+        yield "the primary key has different columns"
+    old_columns, new_columns = _visible_columns(old), _visible_columns(new)
+    if _names(old_columns) != _names(new_columns):
+        yield "the table has different columns"
     else:
-        for column, made in zip(ours, theirs, strict=True):
-            if _stored_as(column) != _stored_as(made):
-                yield f"column {made.name.text!a} is {_stored_as(made)}, not {_stored_as(column)}"
+        for column, other in zip(old_columns, new_columns, strict=True):
+            if _stored_as(column) != _stored_as(other):
+                yield f"column {other.name.text!a} is {_stored_as(other)}, not {_stored_as(column)}"
     for index in old.indexes:
         found = same_index(index, new)
         if found is None:
-            yield f"it has no index {index.name.text!a}"
+            yield f"the table has no index {index.name.text!a}"
         elif _traits(index) != _traits(found):
-            yield f"index {index.name.text!a} is of another kind"
+            yield f"index {index.name.text!a} has a different definition"
     if [each.name.folded for each in old.partitions] != [e.name.folded for e in new.partitions]:
-        yield "it has other partitions"
+        yield "the table has different partitions"
 
 
 def losses(old: Table, new: Table) -> Iterator[str]:
-    """Yield the parts of the definition of `old` that `new` lacks, and that no row depends on."""
+    """Yield the options of `old` that are missing in `new` and that do not affect stored rows."""
     for attribute, name in _OPTIONS.items():
         if getattr(old, attribute) != getattr(new, attribute):
             yield name
-    for column, made in zip(_shown_columns(old), _shown_columns(new), strict=True):
-        if _column_options(column) != _column_options(made):
+    for column, other in zip(_visible_columns(old), _visible_columns(new), strict=True):
+        if _column_options(column) != _column_options(other):
             yield f"the default, comment or ON UPDATE of column {column.name.text!a}"
     for index in old.indexes:
         found = same_index(index, new)
@@ -78,25 +79,25 @@ def losses(old: Table, new: Table) -> Iterator[str]:
 
 
 def same_index(index: Index, table: Table) -> Index | None:
-    """The index of a table that is called as another one's."""
+    """Return the index of `table` with the same name as `index`, or None."""
     return next((e for e in table.indexes if e.name.folded == index.name.folded), None)
 
 
 def _column_options(column: Column) -> tuple[object, ...]:
     default = None if column.has(NO_DEFAULT) else column.default
-    return default, column.comment, column.type.flags & _TOLD_FLAGS
+    return default, column.comment, column.type.flags & _REPORTED_FLAGS
 
 
 def _names(columns: list[Column]) -> list[str]:
     return [each.name.folded for each in columns]
 
 
-def _shown_columns(table: Table) -> list[Column]:
+def _visible_columns(table: Table) -> list[Column]:
     return [each for each in table.columns if not each.hidden]
 
 
 def _stored_as(column: Column) -> str:
-    """What a column's values, and the order of them, depend on."""
+    """Describe the properties that determine how a column's values are encoded and sorted."""
     words = [type_of(column.type), column.type.collation]
     if column.generated_expr_string:
         words.append("virtual" if column.is_virtual else "stored")

@@ -1,7 +1,7 @@
-"""Where the keys of a table go in another one that was created like it, and what changes in them.
+"""Maps the keys and IDs of a backed-up table to those of a new table with the same definition.
 
-Ids are found by names: of columns, indexes and partitions; the columns behind expressions of
-indexes by their places in those.
+Columns, indexes and partitions are matched by name. The hidden columns of expression indexes are
+matched by their position in the index.
 
 A global index of version 1 has the partition ID in its keys as well as in its values:
 
@@ -26,7 +26,10 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class MovedPart(Struct, frozen=True):
-    """The rows of a table or partition, or one of its indexes: `renumber` is for its values."""
+    """Maps the rows or one index of a table or partition from its old to its new key prefix.
+
+    `renumber` rewrites the IDs inside a value.
+    """
 
     old: TablePart
     new: TablePart
@@ -34,18 +37,18 @@ class MovedPart(Struct, frozen=True):
 
     @property
     def has_rows(self) -> bool:
-        """Whether each pair is a row."""
+        """Whether the key-value pairs are rows rather than index entries."""
         return self.old.index_id is None
 
     def moved(self, raw_key: bytes) -> bytes:
-        """A key of the old table as the new one has it."""
+        """Return a key of the old table with the new table's prefix."""
         return self.new.prefix + raw_key[len(self.old.prefix) :]
 
 
 def moved_parts(old: Table, new: Table) -> list[MovedPart]:
-    """All parts with keys, in the order of their new keys.
+    """Return the mappings for all rows and indexes of a table, sorted by new key prefix.
 
-    Raises UsageError for a default of older rows that cannot be written.
+    Raise UsageError if a default value that must be written into older rows cannot be encoded.
     """
     ids = _column_ids(old, new)
     partitions = {
@@ -57,8 +60,8 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
     for old_id, new_id in (partitions or {old.id: new.id}).items():
         parts.append(MovedPart(TablePart(old_id), TablePart(new_id), rows))
     for index, other in _stored_indexes(old, new):
-        of = partitions if partitions and not index.is_global else {old.id: new.id}
-        for old_id, new_id in of.items():
+        table_ids = partitions if partitions and not index.is_global else {old.id: new.id}
+        for old_id, new_id in table_ids.items():
             moved = TablePart(old_id, index.id), TablePart(new_id, other.id)
             parts.append(MovedPart(*moved, entries.renumber))
     return sorted(parts, key=lambda part: part.new.prefix)
@@ -91,18 +94,18 @@ def _column_ids(old: Table, new: Table) -> dict[int, int]:
     for index in old.indexes:
         if (other := same_index(index, new)) is None:
             continue
-        for each, its in zip(index.columns, other.columns, strict=True):
-            ids[(old.cols or [])[each.offset].id] = (new.cols or [])[its.offset].id
+        for each, counterpart in zip(index.columns, other.columns, strict=True):
+            ids[(old.cols or [])[each.offset].id] = (new.cols or [])[counterpart.offset].id
     return ids
 
 
 def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], bytes]:
-    """What gives rows their new ids; most tables' rows stay as they are."""
-    made = {each.id: each for each in new.columns}
+    """Return the function that rewrites the column IDs in a row; usually none have to change."""
+    created = {each.id: each for each in new.columns}
     fills: Fills = {
         ids[column.id]: stored_default(column)
         for column in old.columns
-        if not (column.is_virtual or column.hidden) and _needs_fill(column, made[ids[column.id]])
+        if not (column.is_virtual or column.hidden) and _needs_fill(column, created[ids[column.id]])
     }
     was_changed = len(ids) != max(old.max_col_id, len(old.cols or ()))
     if fills or was_changed or any(old_id != new_id for old_id, new_id in ids.items()):
@@ -110,7 +113,10 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
     return without_checksum
 
 
-def _needs_fill(column: Column, made: Column) -> bool:
-    """Whether a row without the column would have another value in the new table."""
+def _needs_fill(column: Column, created: Column) -> bool:
+    """Return whether a row without this column would get a different default in the new table."""
     defaults = (column.origin_default, column.origin_default_bit)
-    return defaults != (None, None) or (made.origin_default, made.origin_default_bit) != (None,) * 2
+    return (
+        defaults != (None, None)
+        or (created.origin_default, created.origin_default_bit) != (None,) * 2
+    )

@@ -1,8 +1,8 @@
-"""New names for databases and tables of a backup, as `--rename` has them.
+"""Parses and applies the `--rename` rules for databases and tables.
 
-shop.orders=shop.orders_old    a table
-shop=shop_old                  a database, with its tables that have no new name of their own
-`a.b`.c=d.c                    names with a dot or an = in them, in backquotes
+shop.orders=shop.orders_old    rename a table
+shop=shop_old                  rename a database; a rule for one of its tables takes precedence
+`a.b`.c=d.c                    names that contain a dot or = go in backquotes
 """
 
 from __future__ import annotations
@@ -17,31 +17,36 @@ from bkctl.errors import UsageError
 _NAME = r"(?:`(?:[^`]|``)+`|[^`.=]+)"
 _RULE = re.compile(rf"({_NAME})(?:\.({_NAME}))?=({_NAME})(?:\.({_NAME}))?")
 _MAX_LENGTH = 64
-# A text, which stays as it is, or a table's name behind its database's.
+# Matches a string literal, which is left unchanged, or a qualified table name.
 _REFERENCE = re.compile(r"'(?:[^'\\]|\\.|'')*'|`((?:[^`]|``)+)`\.`((?:[^`]|``)+)`", re.DOTALL)
 
 TableName = tuple[str, str]
-"""A table's database, and its own name."""
+"""A database name and a table name."""
 
 
 class Renames(Struct, frozen=True):
-    """By names in small letters: those of databases, and those of tables."""
+    """The new names of databases and tables, keyed by their old names in lower case."""
 
     databases: Mapping[str, str]
     tables: Mapping[TableName, TableName]
 
     @classmethod
     def parse(cls, texts: Iterable[str]) -> Renames:
-        """Read what `--rename` was given; UsageError for what is none."""
+        """Parse the arguments of `--rename`; raise UsageError for an invalid or duplicate rule."""
         databases: dict[str, str] = {}
         tables: dict[TableName, TableName] = {}
         for text in texts:
             match = _RULE.fullmatch(text)
             names = [_plain(each) for each in match.groups()] if match else []
             if not names or (names[1] == "") != (names[3] == ""):
-                raise UsageError(f"--rename {text!a}: write db.table=db.new, or db=new")
+                raise UsageError(
+                    f"--rename {text!a}: invalid rule; write db.table=db.new for a table, or "
+                    "db=new for a database"
+                )
             if any(len(each) > _MAX_LENGTH for each in names):
-                raise UsageError(f"--rename {text!a}: names have {_MAX_LENGTH} characters at most")
+                raise UsageError(
+                    f"--rename {text!a}: names can have {_MAX_LENGTH} characters at most"
+                )
             database, table, new_database, new_table = names
             is_known = (
                 (database.lower(), table.lower()) in tables
@@ -49,7 +54,9 @@ class Renames(Struct, frozen=True):
                 else database.lower() in databases
             )
             if is_known:
-                raise UsageError(f"--rename {text!a}: has another new name already")
+                raise UsageError(
+                    f"--rename {text!a}: an earlier --rename already renames this table or database"
+                )
             if table:
                 tables[database.lower(), table.lower()] = (new_database, new_table)
             else:
@@ -57,31 +64,42 @@ class Renames(Struct, frozen=True):
         return cls(databases, tables)
 
     def of(self, database: str, table: str) -> TableName:
-        """What a table is to be called."""
+        """Return the new database and table name of a table."""
         found = self.tables.get((database.lower(), table.lower()))
         return found or (self.databases.get(database.lower(), database), table)
 
     def check_used(self, tables: Iterable[TableName]) -> None:
-        """Raise UsageError for a new name of what is not among the tables, or the same for two."""
-        there = {(database.lower(), table.lower()) for database, table in tables}
-        databases = {database for database, _ in there}
+        """Raise UsageError if a rule matches none of `tables`, or two tables get the same name."""
+        selected = {(database.lower(), table.lower()) for database, table in tables}
+        databases = {database for database, _ in selected}
         for name in self.tables:
-            if name not in there:
-                raise UsageError(f"--rename {'.'.join(name)}: no such table is to be restored")
+            if name not in selected:
+                raise UsageError(
+                    f"--rename {'.'.join(name)}: no such table is among the tables selected "
+                    "for restore"
+                )
         for database in self.databases:
             if database not in databases:
-                raise UsageError(f"--rename {database}: no table of it is to be restored")
+                raise UsageError(
+                    f"--rename {database}: no table of this database is selected for restore"
+                )
         seen: set[TableName] = set()
-        for name in there:
+        for name in selected:
             new = self.of(*name)
             folded = (new[0].lower(), new[1].lower())
             if folded in seen:
-                raise UsageError(f"--rename: several tables would be called {'.'.join(new)}")
+                raise UsageError(
+                    f"--rename: several tables would be called {'.'.join(new)}; choose "
+                    "distinct new names"
+                )
             seen.add(folded)
 
 
 def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:
-    """A part of a statement, as TiDB stores it, with new names of tables; `names` as in Renames."""
+    """Replace the qualified table names in an SQL fragment stored by TiDB.
+
+    `names` maps old names in lower case to new names, as in Renames.
+    """
 
     def renamed(match: re.Match[str]) -> str:
         if match[1] is None:

@@ -1,16 +1,16 @@
-"""Rows and entries of indexes with the ids of another table's columns in them.
+"""Rewrites the column and partition IDs inside rows and index entries.
 
-    row, format 2   80 | flags | columns with values (2, LE) | those of NULL (2, LE)
-                    ids of both, each ascending | where each value ends | the values | checksum
-                    flags: 1 ids and ends take 4 bytes, not 1 and 2; 2 there is a checksum
-    row, format 1   column id, value; each with a flag before it
-    entry           up to 9 bytes: a handle at most; else
-                    tail's size (1) | [7D version] | [7F size (2) handle] | [7E partition's id (8)]
-                    | [a row of format 2: texts that cannot be told from the key] | tail
+    row, format 2   80 | flags | number of non-NULL columns (2, LE) | of NULL columns (2, LE)
+                    IDs of both groups, each ascending | value end offsets | values | checksum
+                    flags: 1 IDs and offsets take 4 bytes, not 1 and 2; 2 a checksum follows
+    row, format 1   column ID, value; each preceded by a type flag
+    index entry     up to 9 bytes: at most a handle; otherwise
+                    tail size (1) | [7D version] | [7F size (2) handle] | [7E partition ID (8)]
+                    | [a format 2 row: strings that cannot be recovered from the key] | tail
 
-Rows with the same columns begin with the same bytes: how those change is found out once for each.
-Checksums are left out, as TiDB may do: they are of the old bytes. Source: TiDB's rowcodec, codec,
-types and tablecodec packages.
+Rows with the same columns have the same header, so each distinct header is translated only once.
+Row checksums cover the old bytes and are removed, which TiDB permits. Source: TiDB's rowcodec,
+codec, types and tablecodec packages.
 """
 
 from __future__ import annotations
@@ -37,11 +37,14 @@ _NULL_ROW = b"\0"
 _ID_FLAG = b"\x08"
 
 Fills = Mapping[int, "StoredValue | None"]
-"""By their new ids, the columns that must be in every row, and what they are where they are not."""
+"""Maps new column IDs to the default values to write into rows that do not have the column."""
 
 
 class _Head(Struct, frozen=True):
-    """How rows change that begin alike: `order` has places of old values, or values themselves."""
+    """The translation of one row header.
+
+    Each item of `order` is the position of a value in the old row, or a default value to insert.
+    """
 
     old_count: int
     order: tuple[int | bytes, ...]
@@ -50,14 +53,14 @@ class _Head(Struct, frozen=True):
 
     @property
     def ids(self) -> tuple[int, ...]:
-        """Of all columns, as they are stored."""
+        """All column IDs in stored order: non-NULL columns first, then NULL columns."""
         return self.valued + self.nulls
 
 
 class RowIds:
-    """Gives rows the new ids of their columns, by their old ones.
+    """Replaces the old column IDs in rows with new ones.
 
-    What a row has of other columns is left out: they were dropped, or are not complete.
+    Values of columns without a new ID, which were dropped or are not yet public, are removed.
     """
 
     def __init__(self, ids: Mapping[int, int], fills: Fills) -> None:
@@ -65,13 +68,13 @@ class RowIds:
         self._head = lru_cache(_KNOWN_HEADS)(self._read_head)
 
     def renumber(self, row: bytes) -> bytes:
-        """The row with new ids; CorruptionError for what is no row."""
+        """Return the row with its new column IDs; raise CorruptionError if it is malformed."""
         try:
             if row[:1] == bytes([_FORMAT_2]):
                 return self._format_2(row)
             return self._format_1(row)
         except (struct.error, IndexError):
-            raise CorruptionError("a row is cut short") from None
+            raise CorruptionError("the row is truncated") from None
 
     def _format_2(self, row: bytes) -> bytes:
         is_large = row[1] & _LARGE
@@ -81,34 +84,36 @@ class RowIds:
         ends = struct.unpack_from(f"<{valued}{'I' if is_large else 'H'}", row, ends_at)
         at = ends_at + valued * (4 if is_large else 2)
         if valued and at + ends[-1] > len(row):
-            raise CorruptionError("a row is cut short")
+            raise CorruptionError("the row is truncated")
         values, begin = [], at
         for end in ends:
             values.append(row[begin : at + end])
             begin = at + end
         return _row(head, [values[each] if isinstance(each, int) else each for each in head.order])
 
-    def _read_head(self, begun: bytes) -> _Head:
-        """`begun` are the bytes behind the first one, up to the ids' end."""
-        valued, nulls = struct.unpack_from("<HH", begun, 1)
-        kind = "I" if begun[0] & _LARGE else "B"
-        ids = struct.unpack_from(f"<{valued + nulls}{kind}", begun, _HEAD - 1)
-        there: dict[int, int | bytes | None] = {}
+    def _read_head(self, header: bytes) -> _Head:
+        """Translate a row header; `header` runs from the flags byte to the end
+        of the column IDs.
+        """
+        valued, nulls = struct.unpack_from("<HH", header, 1)
+        kind = "I" if header[0] & _LARGE else "B"
+        ids = struct.unpack_from(f"<{valued + nulls}{kind}", header, _HEAD - 1)
+        sources: dict[int, int | bytes | None] = {}
         for place, old_id in enumerate(ids):
             if (new_id := self._ids.get(old_id)) is not None:
-                there[new_id] = place if place < valued else None
+                sources[new_id] = place if place < valued else None
         for new_id, fill in self._fills.items():
-            there.setdefault(new_id, None if fill is None else fill.format_2)
-        found = sorted(there)
-        with_values = tuple(each for each in found if there[each] is not None)
-        order = tuple(value for each in with_values if (value := there[each]) is not None)
-        return _Head(valued, order, with_values, tuple(e for e in found if there[e] is None))
+            sources.setdefault(new_id, None if fill is None else fill.format_2)
+        found = sorted(sources)
+        with_values = tuple(each for each in found if sources[each] is not None)
+        order = tuple(value for each in with_values if (value := sources[each]) is not None)
+        return _Head(valued, order, with_values, tuple(e for e in found if sources[e] is None))
 
     def _format_1(self, row: bytes) -> bytes:
         out, at, seen = bytearray(), 0, set()
         while at < len(row) and row != _NULL_ROW:
             if row[at : at + 1] != _ID_FLAG:
-                raise CorruptionError("a row has a column without an id")
+                raise CorruptionError("the row has a column value without a column ID")
             old_id, at = decode_zigzag(row, at + 1)
             end = read_datum(row, at)[1]
             if (new_id := self._ids.get(old_id)) is not None:
@@ -123,14 +128,14 @@ class RowIds:
 
 
 class EntryIds:
-    """Gives entries of indexes new ids: of columns, and of the partitions that rows are in."""
+    """Replaces the column IDs and partition IDs in the values of index entries."""
 
     def __init__(self, ids: Mapping[int, int], partitions: Mapping[int, int]) -> None:
         self._texts = RowIds(ids, {})
         self._partitions = partitions
 
     def renumber(self, entry: bytes) -> bytes:
-        """The entry with new ids; CorruptionError for what is none."""
+        """Return an index value with its new IDs; raise CorruptionError if it is malformed."""
         if len(entry) <= _PLAIN_ENTRY:
             return entry
         tail, at = entry[0], 1
@@ -139,25 +144,27 @@ class EntryIds:
         end = len(entry) - tail
         if at < end and entry[at] == _HANDLE:
             at += 3 + int.from_bytes(entry[at + 1 : at + 3], "big")
-        begun = entry[:at]
+        prefix = entry[:at]
         if at < end and entry[at] == _PARTITION:
-            begun += entry[at : at + 1] + self._partition(entry[at + 1 : at + 9])
+            prefix += entry[at : at + 1] + self._partition(entry[at + 1 : at + 9])
             at += 9
         if at < end and entry[at] == _FORMAT_2:
-            return begun + self._texts.renumber(entry[at:end]) + entry[end:]
+            return prefix + self._texts.renumber(entry[at:end]) + entry[end:]
         if at > end:
-            raise CorruptionError("an entry of an index is cut short")
-        return begun + entry[at:]
+            raise CorruptionError("the index entry is truncated")
+        return prefix + entry[at:]
 
     def _partition(self, encoded: bytes) -> bytes:
         new_id = self._partitions.get(table_of(TABLE + encoded) or 0)
         if new_id is None:
-            raise CorruptionError("an entry of an index is of a partition that is not there")
+            raise CorruptionError(
+                "the index entry refers to a partition that the table does not have"
+            )
         return table_prefix(new_id)[len(TABLE) :]
 
 
 def without_checksum(row: bytes) -> bytes:
-    """A row whose ids stay as they are."""
+    """Return a row without its checksum, and otherwise unchanged."""
     if row[:1] != bytes([_FORMAT_2]) or not row[1] & _CHECKSUM:
         return row
     is_large = row[1] & _LARGE
@@ -175,7 +182,7 @@ def _row(head: _Head, values: Iterable[bytes]) -> bytes:
         ends.append(len(data))
     is_large = len(data) > _MOST_SMALL or max(head.ids, default=0) > _MOST_SMALL_ID
     ids, offsets = ("I", "I") if is_large else ("B", "H")
-    begun = struct.pack(
+    header = struct.pack(
         f"<BBHH{len(head.ids)}{ids}{len(ends)}{offsets}",
         _FORMAT_2,
         int(is_large),
@@ -184,4 +191,4 @@ def _row(head: _Head, values: Iterable[bytes]) -> bytes:
         *head.ids,
         *ends,
     )
-    return begun + data
+    return header + data

@@ -1,4 +1,4 @@
-"""A column of some rows, as they have it, and what is said of a row that is damaged."""
+"""Defines the values of one column in a batch of rows, and the error for a corrupt row."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError
 
 SLACK = 16
-"""Bytes behind the last value that may be read with it."""
+"""The padding, in bytes, that a buffer needs so that reads may run past its last value."""
 
 
 class DamagedRowError(CorruptionError):
-    """A row, or a value in it, that TiDB would not have written; `row` is its place."""
+    """A corrupt row or column value; `row` is the row's index in its batch."""
 
     def __init__(self, row: int, what: str) -> None:
         super().__init__(what)
@@ -23,7 +23,7 @@ class DamagedRowError(CorruptionError):
 
 
 class Cells(Struct, frozen=True):
-    """A column of rows: its values, empty where it has none, being NULL or not in the row."""
+    """One column of a batch of rows; a value is empty where it is NULL or missing from the row."""
 
     values: ByteStrings
     is_null: Mask

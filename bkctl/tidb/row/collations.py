@@ -1,4 +1,4 @@
-"""Whether a cluster has the new collations, as its table mysql.tidb says."""
+"""Reads from the table mysql.tidb whether a cluster has new collations enabled."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _SETTING = b"new_collation_enabled"
 
 
 def new_collations(schemas: SchemaReader) -> bool | None:
-    """The setting; None where the table is not there."""
+    """Return whether new collations are enabled, or None if mysql.tidb does not exist."""
     for database in schemas.databases:
         if database.name.lower() == "mysql":
             for table in schemas.tables(database):
@@ -20,7 +20,10 @@ def new_collations(schemas: SchemaReader) -> bool | None:
 
 
 def read_new_collations(schemas: SchemaReader, table: TableInfo) -> bool:
-    """The setting in the table mysql.tidb; clusters that have none are older than it."""
+    """Return whether `table`, which is mysql.tidb, enables new collations.
+
+    A cluster without that row predates the feature, so the result is False.
+    """
     name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
     part = TablePart(table.id)
     for raw_key, row in schemas.records(part.prefix, part.end):

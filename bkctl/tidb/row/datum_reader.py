@@ -1,6 +1,6 @@
-"""Values that tell their own kind, see `datums`, of many rows at a time.
+"""Decodes TiDB's datums (see `datums`) from many rows at once.
 
-What rows of format 2 have in other bytes is made anew, behind all rows in a longer buffer.
+Values that row format 2 encodes differently are converted and appended to the rows' buffer.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from bkctl.tidb.row.cells import SLACK, DamagedRowError
 from bkctl.tidb.row.datums import decimal_size, read_datum
 
 NULL, SIGNED = 0, 8
-"""Flags that rows of format 1 have elsewhere, too."""
+"""The datum flags that row format 1 also uses for an empty row and for column IDs."""
 
 _SORTED_TEXT, _TEXT, _SORTED_SIGNED, _SORTED_UNSIGNED, _REAL, _DECIMAL, _TIME = range(1, 8)
 _UNSIGNED = 9
@@ -24,39 +24,39 @@ _MOST_BYTES, _PART = 10, 0x7F
 _SIZES = np.array([decimal_size(digits, 0) for digits in range(256)])
 
 Found = tuple[I64, I64, I64]
-"""Where values begin in `data`, how long they are (-1: NULL), and where they end in the rows."""
+"""The start offsets of values in `data`, their lengths (-1: NULL), and their ends in the rows."""
 
 
 class DatumReader:
-    """Reads values of some rows: those in `places`, each from where `at` says."""
+    """Reads datums from a batch of rows; `places` selects the rows, and `at` an offset in each."""
 
     def __init__(self, rows: ByteStrings) -> None:
         self._rows, self.ends = rows, rows.starts + rows.lengths
         self._data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
-        self._made, self._size = [self._data], len(self._data)
+        self._buffers, self._size = [self._data], len(self._data)
 
     @cached_property
     def data(self) -> U8:
-        """The buffer that all values are in, once they are read."""
-        return np.concatenate((*self._made, np.zeros(SLACK, np.uint8)))
+        """The buffer that holds all decoded values; access it only after all reads."""
+        return np.concatenate((*self._buffers, np.zeros(SLACK, np.uint8)))
 
     def read(self, places: I64, at: I64) -> Found:
-        """Values of whatever kinds."""
+        """Read one datum of any type from each selected row, and return the values' locations."""
         self.check(places, at + 1)
         flags = self._data[at]
         if (flags == flags[0]).all():
-            starts, sizes, ends = self._of_kind(int(flags[0]), places, at + 1)
+            starts, sizes, ends = self._read_with_flag(int(flags[0]), places, at + 1)
         else:
             starts, sizes, ends = np.empty_like(at), np.empty_like(at), np.empty_like(at)
             for flag in np.unique(flags).tolist():
                 own = np.flatnonzero(flags == flag)
-                found = self._of_kind(flag, places[own], at[own] + 1)
+                found = self._read_with_flag(flag, places[own], at[own] + 1)
                 starts[own], sizes[own], ends[own] = found
         self.check(places, ends)
         return starts, sizes, ends
 
     def varints(self, places: I64, at: I64) -> tuple[U64, I64]:
-        """Numbers that take as many bytes as they need, and where they end."""
+        """Read one unsigned varint from each selected row; return the numbers and end offsets."""
         self.check(places, at + 1)
         first = self._data[at]
         if (first <= _PART).all():
@@ -75,12 +75,12 @@ class DatumReader:
         return numbers, at + sizes
 
     def check(self, places: I64, ends: I64) -> None:
-        """Raise DamagedRowError for a row that ends before."""
+        """Raise DamagedRowError if any offset in `ends` is past the end of its row."""
         if (is_over := ends > self.ends[places]).any():
-            raise DamagedRowError(int(places[is_over.argmax()]), "it is cut short")
+            raise DamagedRowError(int(places[is_over.argmax()]), "the row is truncated")
 
-    def _of_kind(self, flag: int, places: I64, at: I64) -> Found:
-        """Values of one kind, by where they begin behind their flags."""
+    def _read_with_flag(self, flag: int, places: I64, at: I64) -> Found:
+        """Read datums that all have the type `flag`; `at` points just after the flag bytes."""
         if flag == NULL:
             return at, np.full_like(at, -1), at
         if flag == _TEXT:
@@ -108,7 +108,7 @@ class DatumReader:
         return self._one_by_one(places, at)
 
     def _sorted_texts(self, places: I64, at: I64) -> Found:
-        """Texts in groups of eight bytes, with a mark behind each."""
+        """Decode memcomparable strings: groups of eight bytes, each followed by a marker byte."""
         groups, rows = np.zeros_like(at), np.arange(len(at))
         while len(rows):
             groups[rows] += 1
@@ -116,19 +116,22 @@ class DatumReader:
             self.check(places[rows], ends)
             marks = self._data[ends - 1]
             if (is_wrong := marks < _LEAST_MARK).any():
-                raise DamagedRowError(int(places[rows[is_wrong.argmax()]]), "a text has no end")
+                raise DamagedRowError(
+                    int(places[rows[is_wrong.argmax()]]),
+                    "a memcomparable string has an invalid group marker",
+                )
             rows = rows[marks == _WHOLE_MARK]
         firsts = np.cumsum(groups) - groups
-        made = np.empty((int(groups.sum()), _SIZE), np.uint8)
+        decoded = np.empty((int(groups.sum()), _SIZE), np.uint8)
         for group in range(int(groups.max())):
             rows = np.flatnonzero(groups > group)
-            made[firsts[rows] + group] = gather(self._data, at[rows] + group * _GROUP, _SIZE)
+            decoded[firsts[rows] + group] = gather(self._data, at[rows] + group * _GROUP, _SIZE)
         ends = at + groups * _GROUP
-        starts, _ = self._add(made.ravel(), groups * _SIZE)
+        starts, _ = self._add(decoded.ravel(), groups * _SIZE)
         return starts, groups * _SIZE + self._data[ends - 1] - _WHOLE_MARK, ends
 
     def _one_by_one(self, places: I64, at: I64) -> Found:
-        """Values that tell how long they are in ways of their own."""
+        """Read datums one at a time, for the types that have no vectorized decoder."""
         values, ends = [], []
         for place, begin in zip(places.tolist(), (at - 1).tolist(), strict=True):
             start = int(self._rows.starts[place])
@@ -141,14 +144,14 @@ class DatumReader:
         sizes = np.array([len(value) for value in values])
         return (*self._add(np.frombuffer(b"".join(values), np.uint8), sizes), np.array(ends))
 
-    def _add(self, made: U8, sizes: I64) -> tuple[I64, I64]:
-        """Put values behind all others: where each begins, and how long it is."""
+    def _add(self, converted: U8, sizes: I64) -> tuple[I64, I64]:
+        """Append converted values to the buffer, and return their start offsets and lengths."""
         starts = self._size + np.cumsum(sizes) - sizes
-        self._made.append(made)
-        self._size += len(made)
+        self._buffers.append(converted)
+        self._size += len(converted)
         return starts, sizes
 
 
 def from_zigzag(numbers: U64) -> I64:
-    """Numbers with a sign, which is in their lowest bit."""
+    """Convert zigzag-encoded integers, whose lowest bit is the sign, to signed integers."""
     return (numbers >> 1).view(np.int64) ^ -(numbers & 1).view(np.int64)

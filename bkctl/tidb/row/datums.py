@@ -1,14 +1,14 @@
-"""Values that tell their own kind: in the keys of rows, and in rows of format 1.
+"""Decodes TiDB's datums: values with a type flag, used in row keys and in row format 1.
 
-    flag 0     NULL                               7   TIME, 8 bytes that sort
-         1     text, memcomparable                8   whole number, varint
-         2     text behind its length             9   the same, unsigned
-         3, 4  whole number, 8 bytes that sort   10   JSON behind its kind
-         5     REAL, 8 bytes that sort           20   a vector behind its length
+    flag 0     NULL                               7   TIME, 8 sortable bytes
+         1     string, memcomparable              8   integer, varint
+         2     string, length-prefixed            9   unsigned integer, varint
+         3, 4  integer, 8 sortable bytes         10   JSON, after its type code
+         5     REAL, 8 sortable bytes            20   vector, length-prefixed
          6     DECIMAL: precision, scale, digits
 
-They are given as rows of format 2 have them, so that the rest of bkctl knows one form.
-Source: TiDB's codec package.
+Values are returned in the encoding of row format 2, so that the rest of bkctl handles only one
+encoding. Source: TiDB's codec package.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ _DIGITS, _DIGIT_BYTES = 9, (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 
 
 def read_datum(data: bytes, at: int) -> tuple[bytes | None, int]:
-    """The value that begins at `at`, None for NULL, and where the next one does.
+    """Return the datum at offset `at` (None for NULL) and the offset of the next one.
 
-    Raises CorruptionError for what is cut short, or of a kind that is unknown.
+    Raise CorruptionError if the datum is truncated or has an unknown type.
     """
     read = _READERS.get(data[at]) if at < len(data) else None
     if read is None:
-        what = f"a value of the unknown kind {data[at]}" if at < len(data) else "no value"
-        raise CorruptionError(f"there is {what} where one is to be")
+        what = f"the unknown type flag {data[at]}" if at < len(data) else "the end of the data"
+        raise CorruptionError(f"expected a column value, but found {what}")
     value, end = read(data, at + 1)
     if end > len(data):
-        raise CorruptionError("a value is cut short")
+        raise CorruptionError("a column value is truncated")
     return value, end
 
 
 def decimal_size(precision: int, scale: int) -> int:
-    """The bytes that the digits of a DECIMAL take."""
+    """Return the number of bytes that the digits of a DECIMAL(precision, scale) occupy."""
     return sum(
         digits // _DIGITS * 4 + _DIGIT_BYTES[digits % _DIGITS]
         for digits in (precision - scale, scale)
@@ -56,7 +56,7 @@ def _text(data: bytes, at: int) -> tuple[bytes, int]:
     while end <= len(data) and data[end - 1] == 0xFF:
         end += _GROUP
     if end > len(data):
-        raise CorruptionError("a text is cut short")
+        raise CorruptionError("a string value is truncated")
     return decode(data[at:end]), end
 
 
@@ -82,7 +82,9 @@ def _as_it_is(data: bytes, at: int) -> tuple[bytes, int]:
 def _decimal(data: bytes, at: int) -> tuple[bytes, int]:
     precision, scale = data[at : at + 2].ljust(2, b"\0")
     if scale > precision:
-        raise CorruptionError(f"a DECIMAL has {scale} digits behind the point, of {precision}")
+        raise CorruptionError(
+            f"a DECIMAL value is invalid: its scale {scale} exceeds its precision {precision}"
+        )
     end = at + 2 + decimal_size(precision, scale)
     return data[at:end], end
 
@@ -98,12 +100,12 @@ def _uvarint(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _json(data: bytes, at: int) -> tuple[bytes, int]:
-    """Of a kind's byte, and what it says how to measure."""
+    """Read a binary JSON value, whose leading type code determines how its length is found."""
     kind = data[at] if at < len(data) else 0
     end = at + 1
-    if kind in (1, 3):  # objects and arrays tell their size behind their count
+    if kind in (1, 3):  # objects and arrays store their size after their count
         end += int.from_bytes(data[end + 4 : end + 8], "little")
-    elif kind in (12, 13):  # texts, and opaque bytes behind their type's
+    elif kind in (12, 13):  # strings, and opaque values after their type byte
         size, end = decode_uvarint(data, end + (kind == 13))
         end += size
     else:

@@ -1,7 +1,7 @@
-"""Rows of tables as columns of cells: where each column's value lies, for all rows at once.
+"""Locates the values of a column in a batch of stored rows, in either row format.
 
-    format 2   80 | flags | numbers of columns | ids | where values end | values; see `new_rows`
-    format 1   id, value, id, value, …; see `old_rows`
+    format 2   80 | flags | column counts | IDs | value end offsets | values; see `format_v2`
+    format 1   ID, value, ID, value, …; see `format_v1`
 
 Source: TiDB's rowcodec and tablecodec packages.
 """
@@ -27,7 +27,7 @@ _TEXT = b"\x01"
 
 
 class StoredRows:
-    """Some rows, as they are stored; what is damaged of them raises DamagedRowError."""
+    """A batch of encoded rows in either format; a corrupt row raises DamagedRowError."""
 
     def __init__(self, rows: ByteStrings) -> None:
         self._count, self._data = len(rows), rows.data
@@ -37,26 +37,26 @@ class StoredRows:
         return self._count
 
     def cells(self, column_id: int) -> Cells:
-        """The column of that id."""
+        """Return the values of one column for all rows."""
         if len(self._groups) == 1:
             return self._groups[0][1].cells(column_id)
         starts, lengths = np.zeros(self._count, np.int64), np.zeros(self._count, np.int64)
         is_null, is_missing = np.zeros(self._count, np.bool_), np.zeros(self._count, np.bool_)
         for places, rows in self._groups:
-            with _placed(places):
+            with _mapping_row_indexes(places):
                 found = rows.cells(column_id)
             starts[places], lengths[places] = found.values.starts, found.values.lengths
             is_null[places], is_missing[places] = found.is_null, found.is_missing
         return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
 
     def _grouped(self, rows: ByteStrings) -> Iterator[tuple[I64, NewRows | OldRows]]:
-        """Those of each format, by their places."""
+        """Group the rows by format, and yield each group's row indexes and decoder."""
         if not rows.lengths.all():
-            raise _cut_short(int(rows.lengths.argmin()))
+            raise _truncated_row(int(rows.lengths.argmin()))
         is_new = rows.data[rows.starts] == _FORMAT_2
         if not is_new.all():
             places = np.flatnonzero(~is_new)
-            with _placed(places):
+            with _mapping_row_indexes(places):
                 old = OldRows(rows.take(places))
             self._data = old.data
             yield places, old
@@ -64,26 +64,26 @@ class StoredRows:
             self._data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
         if is_new.any():
             rows = ByteStrings(self._data, rows.starts, rows.lengths, rows.width)
-            yield from _alike(rows, np.flatnonzero(is_new))
+            yield from _group_by_shape(rows, np.flatnonzero(is_new))
 
 
-def _alike(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
-    """Those of format 2 with ids of one size, and about as many of them."""
+def _group_by_shape(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRows]]:
+    """Group format 2 rows by the size of their column IDs and their approximate column count."""
     some = rows.take(places)
     if (is_short := some.lengths < _HEAD).any():
-        raise _cut_short(int(places[is_short.argmax()]))
+        raise _truncated_row(int(places[is_short.argmax()]))
     heads = gather(some.data, some.starts, _HEAD)
     counts = heads[:, 2:].copy().view("<u2").astype(np.int64)
     kinds = np.frexp(counts.sum(axis=1))[1] * 2 + (heads[:, 1] & _LARGE)
     for kind in distinct(kinds)[0].tolist():
         own = np.flatnonzero(kinds == kind)
-        with _placed(places[own]):
+        with _mapping_row_indexes(places[own]):
             yield places[own], NewRows(some.take(own), counts[own], is_large=bool(kind & _LARGE))
 
 
 @contextmanager
-def _placed(places: I64) -> Iterator[None]:
-    """What is damaged among some rows, told by its place among all."""
+def _mapping_row_indexes(places: I64) -> Iterator[None]:
+    """Translate the row index in a DamagedRowError from the subset `places` to the batch."""
     try:
         yield
     except DamagedRowError as e:
@@ -91,18 +91,18 @@ def _placed(places: I64) -> Iterator[None]:
 
 
 def text_in_row(row: bytes, column_id: int) -> bytes | None:
-    """The bytes of a column of text; None where it is NULL, or not in the row.
+    """Return the bytes of a string column in one row, or None if it is NULL or missing.
 
-    Raises CorruptionError for what is no row.
+    Raise CorruptionError if the row is malformed.
     """
     cells = StoredRows(ByteStrings.of([row])).cells(column_id)
     return None if cells.is_null[0] or cells.is_missing[0] else cells.values[0]
 
 
 def text_in_handle(handle: bytes) -> bytes | None:
-    """The first value of a clustered key that begins with a text; None if it begins otherwise."""
+    """Return the first value of a clustered primary key if it is a string, otherwise None."""
     return read_datum(handle, 0)[0] if handle.startswith(_TEXT) else None
 
 
-def _cut_short(place: int) -> DamagedRowError:
-    return DamagedRowError(place, "it is cut short")
+def _truncated_row(place: int) -> DamagedRowError:
+    return DamagedRowError(place, "the row is truncated")

@@ -1,7 +1,7 @@
-"""Rows of format 1: for each column its id and its value, both as `datums` has them.
+"""Decodes TiDB's row format 1: a column ID and a value for each column, both as datums.
 
-Most rows have the same columns in the same order. So all are read in step: the first column of
-each, then the second.
+Most rows have the same columns in the same order, so all rows are read in lockstep: first the first
+column of every row, then the second, and so on.
 """
 
 from __future__ import annotations
@@ -16,18 +16,20 @@ _MOST_COLUMNS = 1 << 13
 
 
 class OldRows:
-    """Some rows; `data` is the buffer in which their cells are."""
+    """A batch of rows in format 1; `data` is the buffer that holds their decoded values."""
 
     def __init__(self, rows: ByteStrings) -> None:
         self._rows, self._reader, self._count = rows, DatumReader(rows), len(rows)
         self._columns: dict[int, list[tuple[I64, I64, I64]]] = {}
-        # A row without columns is a NULL alone.
+        # A row without columns is stored as a single NULL.
         is_empty = (rows.lengths == 1) & (rows.data[rows.starts] == NULL)
         places = np.flatnonzero(~is_empty)
         at, left = rows.starts[places], _MOST_COLUMNS
         while len(places):
             if not left:
-                raise DamagedRowError(int(places[0]), "it has more columns than a table can")
+                raise DamagedRowError(
+                    int(places[0]), "the row has more columns than a table can have"
+                )
             left -= 1
             at = self._read_column(places, at)
             is_open = at < self._reader.ends[places]
@@ -35,7 +37,7 @@ class OldRows:
         self.data: U8 = self._reader.data
 
     def cells(self, column_id: int) -> Cells:
-        """The column of that id."""
+        """Return the values of one column for all rows."""
         starts, lengths = np.zeros(self._count, np.int64), np.zeros(self._count, np.int64)
         is_missing = np.ones(self._count, np.bool_)
         for places, found, sizes in self._columns.get(column_id, ()):
@@ -45,9 +47,11 @@ class OldRows:
         return Cells(ByteStrings(self.data, starts, lengths), is_null, is_missing)
 
     def _read_column(self, places: I64, at: I64) -> I64:
-        """Read the next column of some rows; where the one behind it begins."""
+        """Read the next column of the selected rows, and return the offsets that follow it."""
         if (is_other := self._rows.data[at] != SIGNED).any():
-            raise DamagedRowError(int(places[is_other.argmax()]), "it has a value without an id")
+            raise DamagedRowError(
+                int(places[is_other.argmax()]), "the row has a column value without a column ID"
+            )
         numbers, at = self._reader.varints(places, at + 1)
         ids = from_zigzag(numbers)
         starts, sizes, ends = self._reader.read(places, at)

@@ -1,8 +1,8 @@
-"""What the keys of rows tell of them: the columns of a clustered primary key, or hidden row ids.
+"""Decodes the handles in row keys: clustered primary key columns, or hidden row IDs.
 
-    t | table id (8) | _r | handle
+    t | table ID (8) | _r | handle
 
-A handle is a whole number (8 bytes that sort), or the values of a primary key as `datums` has them.
+A handle is an integer (8 sortable bytes), or the values of the primary key encoded as datums.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ _SIZE = 8
 
 
 class Handles:
-    """The handles of some rows of a table."""
+    """Decodes the handles (the row key suffixes) of a batch of rows from one table."""
 
     def __init__(self, table: Table, handles: ByteStrings) -> None:
         self._table, self._handles = table, handles
 
     def values(self, column: Column) -> ByteStrings | None:
-        """The column's values as rows would have them; None if handles have none of it.
+        """Return a column's values in row format 2, or None if it is not part of the handle.
 
-        Raises DamagedRowError for a handle that is not one of the table's.
+        Raise DamagedRowError if a handle does not match the table's primary key.
         """
         if self._table.pk_is_handle and column.has(PRIMARY):
             return self.numbers
@@ -39,10 +39,12 @@ class Handles:
 
     @cached_property
     def numbers(self) -> ByteStrings:
-        """Handles that are whole numbers."""
+        """The integer handles, converted to the encoding of row format 2."""
         handles = self._handles
         if (is_other := handles.lengths != _SIZE).any():
-            raise DamagedRowError(int(is_other.argmax()), "its key has no row id")
+            raise DamagedRowError(
+                int(is_other.argmax()), "the row's key does not end in an 8-byte row ID"
+            )
         stored = np.ascontiguousarray(handles.rows()[:, ::-1])
         stored[:, -1] ^= 0x80
         starts = np.arange(len(handles)) * _SIZE
@@ -58,5 +60,7 @@ class Handles:
                 starts, sizes, at = reader.read(places, at)
                 found.append((starts, np.maximum(sizes, 0)))
         except DamagedRowError as e:
-            raise DamagedRowError(e.row, f"its key: {e}") from None
+            raise DamagedRowError(
+                e.row, f"cannot decode the primary key in the row's key: {e}"
+            ) from None
         return [ByteStrings(reader.data, starts, sizes) for starts, sizes in found]

@@ -1,7 +1,7 @@
-"""The ID counters of tables and sequences, and the form in which a br archive records them.
+"""The ID counters of tables and sequences, and the form in which br's backups record them.
 
-TiDB stores the last allocated value as a signed 64-bit integer, also for unsigned columns. An
-archive records the next value in the same form. A TableInfo from `with_counters` has these fields:
+TiDB stores the last allocated value as a signed 64-bit integer, also for unsigned columns. A backup
+records the next value in the same form. A TableInfo from `with_counters` has these fields:
 
     auto_inc_id          the next AUTO_INCREMENT value and row ID; of a sequence, its last value + 1
     auto_inc_id_extra    the next row ID, if AUTO_ID_CACHE=1 gives AUTO_INCREMENT its own counter
@@ -55,7 +55,7 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
 
 
 def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
-    """Return the TableInfo to write into an archive, and the SQL that `br restore` leaves undone.
+    """Return the TableInfo to write into backupmeta, and the SQL that `br restore` leaves undone.
 
     TiDB ignores an `auto_inc_id` of 2^63 or more when it creates a table, because the value is
     negative in its stored form. It applies `auto_inc_id_extra` whatever the sign, and that field
@@ -71,7 +71,7 @@ def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], s
 
 
 def decode_next_value(stored: int, is_unsigned: bool) -> int:
-    """Return the next value of a counter that an archive records as a signed 64-bit integer."""
+    """Return the next value of a counter that backupmeta records as a signed 64-bit integer."""
     if is_unsigned:
         return stored & MAX_UNSIGNED
     # br lets an exhausted counter overflow.

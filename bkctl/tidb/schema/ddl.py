@@ -1,11 +1,11 @@
-"""Writes the statement that creates a table, view, sequence or database as a backup has it.
+"""Generates the CREATE statement for a table, view, sequence or database in a backup.
 
-What only TiDB knows is in its own comments (/*T![feature] … */), as in SHOW CREATE TABLE, so that
-others can read the statement, too; what MariaDB does not know, in those of MySQL 8. It is meant for
-a session with sql_mode '' and the time zone +00:00: then dates of zeros are allowed, and defaults
-of TIMESTAMP columns are what is stored.
+As in SHOW CREATE TABLE, TiDB-specific syntax goes in TiDB's conditional comments (/*T![feature] …
+*/), so that other servers can run the statement too. Syntax that MariaDB does not support goes in
+MySQL 8's version comments. The statements assume a session with sql_mode '' and the time zone
++00:00, in which zero dates are allowed and TIMESTAMP defaults equal the stored values.
 
-Foreign keys can be statements of their own: the tables that they lead to may come later.
+Foreign keys can be added in separate statements, as the referenced tables may be created later.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ _BINARY_NAMES = {
     254: "binary",
 }
 _DISPLAYED = {1: 4, 2: 6, 3: 11, 8: 20, 9: 9, _YEAR: 4, 15: 5, _BIT: 1, 253: 5, 254: 1}
-"""The types that are written with a length, and which one where none is stored."""
+"""The types that are written with a length, and their default lengths."""
 
 _DECIMAL_LENGTH = 10
 _NOW, _TODAY = "CURRENT_TIMESTAMP", "CURRENT_DATE"
@@ -100,12 +100,12 @@ _ESCAPED = str.maketrans({"\\": "\\\\", "'": "''", "\0": "\\0", "\n": "\\n", "\r
 
 
 def quoted(*names: str) -> str:
-    """A name, or several with dots between them, as SQL has them."""
+    """Return the names as backquoted SQL identifiers, joined with dots."""
     return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 
 
 def text_of(text: str) -> str:
-    """A text as SQL has it."""
+    """Return `text` as a quoted and escaped SQL string literal."""
     return "'" + text.translate(_ESCAPED) + "'"
 
 
@@ -121,12 +121,12 @@ def conditional(marker: str, text: str) -> str:
 def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
     """Return the name for one of TiDB's enumerated values; raise UsageError for an unknown one."""
     if not first <= number < first + len(names):
-        raise UsageError(f"has the unknown {what} {number}")
+        raise UsageError(f"the table's definition has the unknown {what} {number}")
     return names[number - first]
 
 
 def create_database(document: Document, name: str) -> str:
-    """CREATE DATABASE for a DBInfo; `name` is quoted."""
+    """Return the CREATE DATABASE statement for a DBInfo; `name` must already be quoted."""
     statement = f"CREATE DATABASE {name}"
     charset, collation = document.get("charset"), document.get("collate")
     if charset:
@@ -137,10 +137,10 @@ def create_database(document: Document, name: str) -> str:
 
 
 def create_statement(table: Table, name: str, foreign_keys: Iterable[str] = ()) -> str:
-    """CREATE TABLE, VIEW or SEQUENCE; `name` is quoted.
+    """Return the CREATE TABLE, VIEW or SEQUENCE statement; `name` must already be quoted.
 
-    `foreign_keys` are those that are not added later. Raises UsageError for a table that no
-    statement of bkctl's can make as it was.
+    `foreign_keys` are the constraint clauses to include in the statement. Raise UsageError if the
+    definition has a feature that bkctl cannot express in SQL.
     """
     if table.view is not None:
         return _create_view(table, name)
@@ -177,12 +177,12 @@ def default_statements(table: Table, name: str) -> Iterator[str]:
 
 
 def add_foreign_key(foreign_key: ForeignKey, name: str, to: str) -> str:
-    """ALTER TABLE for a foreign key of the table `name` to the table `to`, both quoted."""
+    """Return the ALTER TABLE that adds a foreign key from `name` to `to`, both already quoted."""
     return f"ALTER TABLE {name} ADD {constraint_of(foreign_key, to)}"
 
 
 def constraint_of(foreign_key: ForeignKey, to: str) -> str:
-    """A foreign key to the table `to`, which is quoted, as it stands in a statement."""
+    """Return the CONSTRAINT clause of a foreign key to the table `to`, which is already quoted."""
     columns = ", ".join(quoted(each.text) for each in foreign_key.cols or ())
     referred = ", ".join(quoted(each.text) for each in foreign_key.ref_cols or ())
     statement = (
@@ -252,11 +252,11 @@ def _column(table: Table, column: Column) -> str:
 
 
 def type_of(kind: FieldType) -> str:
-    """A type with its length, but without its character set."""
+    """Return a column type in SQL, with its length and sign but without its character set."""
     names = _NAMES | _BINARY_NAMES if kind.charset == "binary" else _NAMES
     name = names.get(kind.kind)
     if name is None:
-        raise UsageError(f"has a column of type {kind.kind}, which is unknown")
+        raise UsageError(f"the table has a column of type {kind.kind}, which is unknown to bkctl")
     if kind.kind in (_ENUM, _SET):
         name += f"({','.join(text_of(each) for each in kind.elements or ())})"
     elif kind.kind in (_TIMESTAMP, _DATETIME, _TIME):
@@ -283,7 +283,7 @@ def _fraction(kind: FieldType) -> str:
 
 
 def _charset(table: Table, kind: FieldType) -> str:
-    """The character set of a text, if it is not the table's own."""
+    """Return a string column's CHARACTER SET clause, or "" if it matches the table's."""
     is_text = kind.kind in _BINARY_NAMES and kind.charset != "binary"
     if not (is_text or kind.kind in (_ENUM, _SET)):
         return ""
@@ -293,7 +293,7 @@ def _charset(table: Table, kind: FieldType) -> str:
 
 
 def _for_mysql(charset: str) -> str:
-    """A character set and its collation, in a comment where MariaDB does not have them."""
+    """Wrap a character set or collation clause in a MySQL 8 comment if MariaDB rejects it."""
     return f"/*!80000 {charset} */" if _ONLY_IN_MYSQL.search(charset) else charset
 
 
@@ -326,14 +326,16 @@ def _default(column: Column) -> str:
 
 
 def _is_computed(table: Table, index: Index) -> bool:
-    """Whether an index is one of expressions, which MariaDB does not know."""
+    """Return whether an index is an expression index, which MariaDB does not support."""
     return any((table.cols or [])[each.offset].hidden for each in index.columns)
 
 
 def index_definition(table: Table, index: Index) -> str:
     """Return an index as CREATE TABLE and ALTER TABLE ... ADD define it."""
     if index.is_columnar:
-        raise UsageError(f"has an index {index.name.text!a} of a kind that only TiFlash knows")
+        raise UsageError(
+            f"the table has an index {index.name.text!a} of a kind that only TiFlash supports"
+        )
     parts = []
     for each in index.columns:
         column = (table.cols or [])[each.offset]
@@ -364,7 +366,7 @@ def index_definition(table: Table, index: Index) -> str:
 
 
 def _options(table: Table) -> str:
-    """What stands behind the columns; counters that go on where the backup's stood."""
+    """Return the table options that follow the columns, including the backup's ID counters."""
     parts = []
     if table.charset:
         parts.append(_for_mysql(f"DEFAULT CHARSET={table.charset}"))
@@ -410,7 +412,7 @@ def _ttl(ttl: TimeToLive) -> str:
 def _partition(partition: Partition) -> str:
     how = _PARTED_BY.get(partition.type)
     if how is None:
-        raise UsageError(f"has the unknown partitioning type {partition.type}")
+        raise UsageError(f"the table has the unknown partitioning type {partition.type}")
     definitions = partition.definitions or []
     columns = ", ".join(quoted(each.text) for each in partition.columns or ())
     if how == "KEY":

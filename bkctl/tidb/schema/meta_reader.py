@@ -1,16 +1,16 @@
-"""Databases and tables as TiDB keeps them under `m`, and as br writes them into an archive.
+"""Reads database and table schemas from TiDB's meta keys (prefix `m`) and from backupmeta.
 
     hash DBs        DB:<id>          DBInfo, JSON
     hash DB:<id>    Table:<id>       TableInfo, JSON: tables, views and sequences
-                    TID:<id>         the last row id, and mostly the last auto_increment value
-                    IID:<id>         the same, where auto_increment has a counter of its own
+                    TID:<id>         the last row ID, and usually the last AUTO_INCREMENT value
+                    IID:<id>         the last AUTO_INCREMENT value, if it has its own counter
                     TARID:<id>       the last auto_random value
                     SID:<id>         the last value of a sequence
                     SequenceCycle:<id>   how often a sequence has started over
     hash Policies   Policy:<id>      00, PolicyInfo, JSON
 
-The JSON is passed on with every field it has; what br changes is changed in the same way. Source:
-TiDB's meta package, and BuildBackupSchemas in br/pkg/backup/client.go.
+All fields of the JSON are preserved, apart from the changes that br also makes. Source: TiDB's meta
+package, and BuildBackupSchemas in br/pkg/backup/client.go.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, field_of, hash_range
 
 Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
-"""Gives the pairs of raw user keys in [start, end) as of one moment, in key order."""
+"""Yields the key-value pairs of one snapshot in a raw user key range [start, end), in order."""
 
 SYSTEM_DATABASES = frozenset({"mysql", "sys", "workload_schema"})
-"""What br renames when it backs them up, and restores in a way of its own."""
+"""The system databases, which br renames in a backup and restores specially."""
 
 _RENAMED = "__TiDB_BR_Temporary_"
 _DATABASES, _POLICIES = b"DBs", b"Policies"
@@ -41,11 +41,11 @@ _TABLE = b"Table:"
 _MAX_VALUES = 1 << 21
 
 Document = dict[str, object]
-"""A DBInfo or TableInfo: everything that was stored, whatever the version of TiDB."""
+"""A DBInfo or TableInfo as parsed JSON, with every field that TiDB stored."""
 
 
 class DatabaseInfo(Struct, frozen=True):
-    """A database, and its DBInfo."""
+    """A database's ID and name, with its complete DBInfo."""
 
     id: int
     name: str
@@ -53,15 +53,16 @@ class DatabaseInfo(Struct, frozen=True):
 
     @property
     def is_system(self) -> bool:
-        """Whether it is one of TiDB's own."""
+        """Whether this is one of TiDB's system databases."""
         return self.name.lower() in SYSTEM_DATABASES
 
 
 class TableInfo(Struct, frozen=True, dict=True):
-    """A table, view or sequence of a database, and its TableInfo as it is `stored`.
+    """A table, view or sequence, with the JSON of its TableInfo in `stored`.
 
-    `partitions` are empty where it has none; `indexes` are those that are complete. `problem`
-    is set if the TableInfo cannot be read; then only the database and possibly the name are known.
+    `partitions` is empty for a table that is not partitioned, and `indexes` has only public
+    indexes. `problem` is set if the TableInfo cannot be read; then only the database and possibly
+    the name are known.
     """
 
     database: DatabaseInfo
@@ -74,7 +75,7 @@ class TableInfo(Struct, frozen=True, dict=True):
 
     @cached_property
     def document(self) -> Document:
-        """All of it; CorruptionError for more than a table can have."""
+        """The complete parsed TableInfo; raises CorruptionError if it is implausibly large."""
         return _parse(self.stored, self.name.encode())
 
     def matches(self, wanted: TableFilter) -> bool:
@@ -83,31 +84,31 @@ class TableInfo(Struct, frozen=True, dict=True):
         return is_unnamed or wanted.takes(self.database.name, self.name)
 
     def column_id(self, name: str) -> int:
-        """The id of the column of that name, in small letters; CorruptionError without one."""
+        """Return the ID of the column with this lower-case name, or raise CorruptionError."""
         for column in _objects(self.document, "cols"):
             if _name(column, "name", b"column").lower() == name:
                 return _id(column, b"column")
-        raise CorruptionError(f"table {self.full_name}: has no column {name}")
+        raise CorruptionError(f"table {self.full_name}: its schema has no column {name}")
 
     @property
     def full_name(self) -> str:
-        """Its name behind that of its database: `db.table`."""
+        """The qualified name, `db.table`."""
         return f"{self.database.name}.{self.name}"
 
     @property
     def physical_ids(self) -> tuple[int, ...]:
-        """The ids that its keys can have: its own, and those of its partitions."""
+        """The IDs that can occur in the table's keys: the table ID and its partition IDs."""
         return self.id, *(each.id for each in self.partitions)
 
     @property
     def physical_names(self) -> dict[int, str]:
-        """What is called by each of them: the table, or `db.table/partition`."""
+        """The name for each physical ID: `db.table`, or `db.table/partition`."""
         parts = {each.id: f"{self.full_name}/{each.name}" for each in self.partitions}
         return {self.id: self.full_name, **parts}
 
 
 class SchemaReader:
-    """Reads databases and tables; raises CorruptionError for what TiDB would not have written."""
+    """Reads databases and tables from TiDB's meta keys; invalid data raises CorruptionError."""
 
     def __init__(self, records: Records) -> None:
         self.records = records
@@ -118,19 +119,21 @@ class SchemaReader:
         self._counted_databases: set[int] = set()
 
     def policies(self) -> Iterator[bytes]:
-        """The placement policies, as br has them: PolicyInfo, JSON."""
+        """Yield the PolicyInfo JSON of each placement policy, as br stores it in backupmeta."""
         for field, value in self._fields(_POLICIES):
             if value[:1] != b"\0":
-                raise CorruptionError(f"schema {field!a}: is of a format that is unknown")
+                raise CorruptionError(
+                    f"schema {field!a}: the placement policy has an unknown format version"
+                )
             yield value[1:]
 
     def tables(self, database: DatabaseInfo) -> Iterator[TableInfo]:
-        """The tables of a database, in the order in which they are stored."""
+        """Yield the tables of a database in key order."""
         for raw_key, value in self.records(*_tables_of(database)):
             yield _table(database, value, field_of(raw_key, _hash_of(database)))
 
     def table(self, database: DatabaseInfo, table_id: int) -> TableInfo | None:
-        """The table of a database that has this id."""
+        """Return the table with this ID in a database, or None if it does not exist."""
         field = _TABLE + b"%d" % table_id
         for _, value in self._fields(_hash_of(database), field, field + b"\0"):
             return _table(database, value, field)
@@ -157,7 +160,7 @@ class SchemaReader:
             self._read_counters_in(database.id)
 
     def as_br_has_it(self, table: TableInfo) -> Document:
-        """The TableInfo as br writes it: with the counters, and without what is unfinished."""
+        """Return the TableInfo as br writes it: with ID counters, and only with public indexes."""
         first_database = _integer(table.document, "old_schema_id")
         if first_database:  # TiDB can keep counting there after that database was dropped.
             self._read_counters_in(first_database)
@@ -179,9 +182,9 @@ class SchemaReader:
         self._counted_databases.add(database_id)
 
     def _fields(
-        self, key: bytes, first: bytes = b"", behind: bytes = b""
+        self, key: bytes, first: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
-        for raw_key, value in self.records(*hash_range(key, first, behind)):
+        for raw_key, value in self.records(*hash_range(key, first, end)):
             yield field_of(raw_key, key), value
 
 
@@ -190,23 +193,23 @@ def _hash_of(database: DatabaseInfo) -> bytes:
 
 
 def _tables_of(database: DatabaseInfo) -> tuple[bytes, bytes]:
-    """The raw user keys of the tables of a database."""
+    """Return the raw user key range that holds the TableInfos of a database."""
     return hash_range(_hash_of(database), _TABLE, b"Table;")
 
 
 def to_json(document: Document) -> bytes:
-    """A document as it goes into an archive."""
+    """Serialize a DBInfo or TableInfo as compact JSON for backupmeta."""
     return json.dumps(document, separators=(",", ":")).encode()
 
 
 def read_database(data: bytes) -> DatabaseInfo:
-    """Read a DBInfo of an archive, where br has given TiDB's own databases other names."""
+    """Parse a DBInfo from backupmeta, undoing br's renaming of system databases."""
     database = _database(_parse(data, b"DBInfo"), b"DBInfo")
     return structs.replace(database, name=database.name.removeprefix(_RENAMED))
 
 
 def read_table(database: DatabaseInfo, data: bytes) -> TableInfo:
-    """Read a TableInfo of an archive."""
+    """Parse a TableInfo from backupmeta."""
     return _table(database, data, b"TableInfo")
 
 
@@ -214,9 +217,9 @@ def _parse(data: bytes, field: bytes) -> Document:
     try:
         document = loads(data, _MAX_VALUES)
     except ValueError as e:
-        raise CorruptionError(f"schema {field!a}: is no readable JSON ({e})") from None
+        raise CorruptionError(f"schema {field!a}: the definition is not valid JSON ({e})") from None
     if not isinstance(document, dict):
-        raise CorruptionError(f"schema {field!a}: is no JSON object")
+        raise CorruptionError(f"schema {field!a}: the definition is not a JSON object")
     return document
 
 
@@ -240,7 +243,7 @@ def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> Tabl
 def _id(document: Document, field: bytes) -> int:
     number = document.get("id")
     if not isinstance(number, int) or not 0 < number < 1 << 63:
-        raise CorruptionError(f"schema {field!a}: has no id")
+        raise CorruptionError(f"schema {field!a}: the definition has no valid ID")
     return number
 
 
@@ -248,12 +251,12 @@ def _name(document: Document, member: str, field: bytes) -> str:
     name = document.get(member)
     text = name.get("O") if isinstance(name, dict) else None
     if not isinstance(text, str):
-        raise CorruptionError(f"schema {field!a}: has no name")
+        raise CorruptionError(f"schema {field!a}: the definition has no name")
     return text
 
 
 def _objects(document: Document, member: str) -> list[Document]:
-    """The objects of a list; none where it is null, or not there."""
+    """Return the JSON objects in a list member, or [] if the member is null or missing."""
     entries = document.get(member)
     return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
 
@@ -267,4 +270,6 @@ def _number(value: bytes, field: bytes) -> int:
     try:
         return int(value)
     except ValueError:
-        raise CorruptionError(f"schema {field!a}: {value[:40]!a} is no number") from None
+        raise CorruptionError(
+            f"schema {field!a}: the ID counter {value[:40]!a} is not a number"
+        ) from None

@@ -1,11 +1,11 @@
-"""Keys of tables as people write them, by names: what bkctl shows is read back.
+"""Parses keys that are written with table names, in the form in which bkctl prints them.
 
-    shop.orders             where the table begins
-    shop.orders_r625        a row; of a partition shop.orders/p2023_r625
-    shop.orders_r_0380…     a row whose clustered key is no whole number
-    shop.orders:by_day      where an index begins; behind it may be _0380…
+    shop.orders             the start of the table
+    shop.orders_r625        a row; in a partition, shop.orders/p2023_r625
+    shop.orders_r_0380…     a row whose clustered primary key is not an integer
+    shop.orders:by_day      the start of an index; encoded values (_0380…) may follow
 
-Letters of names may be of either case, as TiDB has it.
+Names are case-insensitive, as in TiDB.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _MARKS = frozenset({"", "_", ":"})
 
 
 class _Meaning(Struct, frozen=True):
-    """A table, or partition, whose name a text begins with, and what is behind that.
+    """One interpretation of a named key: a table or partition, and the text after its name.
 
-    `written` is the same with the table's number, `raw_key` None if it is no key.
+    `written` is the same key with numeric IDs. `raw_key` is None if that is not a valid key.
     """
 
     table: TableInfo
@@ -36,43 +36,49 @@ class _Meaning(Struct, frozen=True):
 
 
 class NamedKeys:
-    """Reads keys by the names of some tables."""
+    """Resolves keys written with table names, such as `shop.orders_r625`, to raw user keys."""
 
     def __init__(self, tables: Iterable[TableInfo]) -> None:
         self.tables = tuple(tables)
 
     @classmethod
     def read(cls, schemas: SchemaReader, texts: Sequence[str]) -> NamedKeys:
-        """What reads these texts; only tables are read that they can be about.
+        """Return a resolver for `texts`, loading only the databases that they can refer to.
 
-        Raises UsageError where there are no schemas.
+        Raise UsageError if the data has no TiDB schemas.
         """
         if not schemas.databases:
             raise UsageError(
-                "there are no schemas of TiDB here, so tables have no names; write t100_r500, or "
-                "see --key-format for keys written as text"
+                "cannot look up a table name: the data has no TiDB schemas. Write the key with a "
+                "table ID, such as t100_r500, or see --key-format for keys written as text"
             )
         found = (each for each in schemas.databases if may_be_in(each.name, texts))
         return cls(table for database in found for table in schemas.tables(database))
 
     def key(self, text: str) -> bytes:
-        """The raw user key that is written so; UsageError for none, or for several."""
+        """Return the raw user key for a named key; raise UsageError if it is
+        invalid or ambiguous.
+        """
         meanings = list(self._meanings(text))
         found = [each for each in meanings if each.raw_key is not None]
-        if len(found) > 1:  # a.b.c is b.c of a, or c of a.b
+        if len(found) > 1:  # a.b.c is table b.c of a, or table c of a.b
             shown = " or ".join(each.written for each in found)
-            raise UsageError(f"{text!a} is no key of one table alone; write {shown}")
+            raise UsageError(
+                f"{text!a} is not a unique key, because it matches several tables; write {shown}"
+            )
         for each in found or meanings:
             if each.rest.startswith("_r"):
                 _check_row(text, each)
         if not found or found[0].raw_key is None:
-            raise UsageError(f"{text!a} is no key of a table there; write db.table or db.table_r7")
+            raise UsageError(
+                f"{text!a} is not a key of any known table; write db.table or db.table_r7"
+            )
         return found[0].raw_key
 
     def whole(self, text: str) -> tuple[bytes, bytes] | None:
-        """All keys of the table, its rows (`_r`) or the index that is named so; None for any other.
+        """Return the key range of the named table, its rows (`_r`) or an index; otherwise None.
 
-        Raises UsageError for a table whose partitions do not lie side by side.
+        Raise UsageError for a table whose partitions are not adjacent in the key space.
         """
         for each in self._meanings(text):
             if each.raw_key is not None and (part := part_of(each.raw_key)) is not None:
@@ -85,58 +91,58 @@ class NamedKeys:
     def _meanings(self, text: str) -> Iterator[_Meaning]:
         for table in self.tables:
             for table_id, name in table.physical_names.items():
-                rest = _behind(name, text)
-                if rest is not None and rest[:1] in _MARKS:  # more letters are another name
+                rest = _strip_name(name, text)
+                if rest is not None and rest[:1] in _MARKS:  # otherwise the name continues
                     written = f"t{table_id}{_with_number(table, rest)}"
                     yield _Meaning(table, table_id, rest, written, parse_written(written))
 
 
 def may_be_in(database: str, texts: Sequence[str]) -> bool:
-    """Whether one of the texts may begin with the name of a table in a database."""
-    return any(_behind(f"{database}.", text) is not None for text in texts)
+    """Return whether any of `texts` starts with this database's name and a dot."""
+    return any(_strip_name(f"{database}.", text) is not None for text in texts)
 
 
-def _behind(name: str, text: str) -> str | None:
-    """What follows a name that the text begins with, in letters of any case; None without it."""
+def _strip_name(name: str, text: str) -> str | None:
+    """Return the rest of `text` after the case-insensitive prefix `name`, or None without it."""
     return text[len(name) :] if text[: len(name)].lower() == name.lower() else None
 
 
 def _with_number(table: TableInfo, rest: str) -> str:
-    """What stands behind the name of a table, with the number of an index for its name."""
+    """Return the text after a table name, with any index name replaced by the index ID."""
     if rest.startswith(":"):
-        # Of by and by_day, the longer one is meant.
+        # If both `by` and `by_day` match, prefer the longer name.
         for index in sorted(table.indexes, key=lambda each: len(each.name), reverse=True):
-            tail = _behind(index.name, rest[1:])
+            tail = _strip_name(index.name, rest[1:])
             if tail is not None and tail[:1] in ("", "_"):
                 return f"_i{index.id}{tail}"
     return rest
 
 
 def _span(text: str, meaning: _Meaning) -> tuple[bytes, bytes]:
-    """The keys of a partition, or of a table with all its partitions."""
+    """Return the key range of a partition, or of a table with all its partitions."""
     table = meaning.table
     ids = sorted(table.physical_ids) if meaning.id == table.id else [meaning.id]
     if ids[-1] - ids[0] >= len(ids):
         raise UsageError(
-            f"{text!a} is no single range of keys, as others lie between those of its partitions; "
-            f"take one of them, {_first_part(table)!a}"
+            f"{text!a} is not a single range of keys, because other data is stored between the "
+            f"table's partitions; take one of them, {_first_part(table)!a}"
         )
     return table_prefix(ids[0]), table_prefix(ids[-1] + 1)
 
 
 def _check_row(text: str, meaning: _Meaning) -> None:
-    """Raise UsageError where the table has no rows with such keys."""
+    """Raise UsageError if the form of a row key does not match the table's definition."""
     table, key = meaning.table, meaning.raw_key
     if meaning.id == table.id and table.partitions:
         raise UsageError(
-            f"{text!a} is no row's key, as that table's rows are in partitions; take one of them, "
-            f"{_first_part(table) + meaning.rest!a}"
+            f"{text!a} is not a valid row key, because the table's rows are in partitions; take "
+            f"one of them, {_first_part(table) + meaning.rest!a}"
         )
     has_number = key is None or len(key) == RECORD_SIZE + _HANDLE_SIZE
     if has_number and table.document.get("is_common_handle"):
         raise UsageError(
-            f"{text!a} is no row's key, as that table's primary key is clustered and no whole "
-            "number; write the row as bkctl scan shows it, like db.table_r_0161"
+            f"{text!a} is not a valid row key, because the table's primary key is clustered and "
+            "not an integer; write the key as bkctl scan shows it, such as db.table_r_0161"
         )
 
 

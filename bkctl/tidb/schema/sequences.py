@@ -47,7 +47,7 @@ def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
         return False
     if table.sequence_round is not None:
         return table.sequence_round > 0
-    # An archive of br does not record the round, but the last value shows what it counted from.
+    # br does not record the round, but the last value shows where counting started.
     last = last_value(table)
     is_unused = last + (1 if sequence.increment > 0 else -1) == sequence.start
     return not is_unused and (last - bound) % sequence.increment == 0

@@ -1,6 +1,6 @@
-"""TiDB's TableInfo, as far as statements and stored rows depend on it; all else is passed over.
+"""Models the fields of TiDB's TableInfo that DDL and row decoding need; others are ignored.
 
-Source: TiDB's meta/model package, which gives these names to the fields of its JSON.
+Source: TiDB's meta/model package, which defines the JSON field names.
 """
 
 from __future__ import annotations
@@ -14,29 +14,29 @@ from bkctl.tidb.schema.counters import decode_next_value
 from bkctl.tidb.schema.meta_reader import Document
 
 PUBLIC = 5
-"""The state of what is complete: columns, indexes and constraints may be on their way."""
+"""The schema state of a column, index or constraint that is not being added or dropped."""
 
 NOT_NULL, PRIMARY, UNSIGNED, ZEROFILL = 1, 2, 32, 64
 AUTO_INCREMENT, NO_DEFAULT, ON_UPDATE_NOW = 512, 4096, 8192
 
 
 class Name(Struct, frozen=True):
-    """A name as it was written; TiDB takes letters of either case for the same."""
+    """An identifier in its original spelling; TiDB compares identifiers case-insensitively."""
 
     text: str = field(name="O")
 
     @property
     def folded(self) -> str:
-        """What names are compared by."""
+        """The name in lower case, for comparisons."""
         return self.text.lower()
 
 
 class Bits(bytes):
-    """What a BIT column has: no text, though some of it looks like one."""
+    """The value of a BIT column, which must be shown as binary even if it looks like text."""
 
 
 class FieldType(Struct, frozen=True):
-    """A column's type; `length` and `decimals` may be -1, the type's own."""
+    """A column's type; a `length` or `decimals` of -1 means the type's default."""
 
     kind: int = field(name="Tp")
     flags: int = field(name="Flag")
@@ -48,9 +48,10 @@ class FieldType(Struct, frozen=True):
 
 
 class Column(Struct, frozen=True):
-    """A column; `origin_default` is what rows have in it that are older than the column.
+    """A column definition (TiDB's ColumnInfo).
 
-    `hidden` ones are the expressions of indexes.
+    `origin_default` is the value for rows written before the column was added. `hidden` columns
+    hold the expressions of expression indexes.
     """
 
     id: int
@@ -69,17 +70,17 @@ class Column(Struct, frozen=True):
     hidden: bool = False
 
     def has(self, flag: int) -> bool:
-        """Whether its type has one of the flags."""
+        """Return whether any of the bits in `flag` is set in the column's type flags."""
         return bool(self.type.flags & flag)
 
     @property
     def is_virtual(self) -> bool:
-        """Whether it is computed when it is read, and in no row."""
+        """Whether this is a virtual generated column, which is not stored in rows."""
         return bool(self.generated_expr_string) and not self.generated_stored
 
 
 class IndexColumn(Struct, frozen=True):
-    """A column of an index: the one at `offset` of the table; `length` -1 is all of it."""
+    """An indexed column: its `offset` in the table, and its prefix `length` (-1: no prefix)."""
 
     name: Name
     offset: int
@@ -87,7 +88,7 @@ class IndexColumn(Struct, frozen=True):
 
 
 class Index(Struct, frozen=True):
-    """An index; with one of the last three, it is one that only TiFlash has."""
+    """An index definition; vector, inverted and full-text indexes exist only in TiFlash."""
 
     id: int
     name: Name = field(name="idx_name")
@@ -106,19 +107,19 @@ class Index(Struct, frozen=True):
 
     @property
     def is_columnar(self) -> bool:
-        """Whether TiKV has nothing of it."""
+        """Whether the index is stored only in TiFlash and has no keys in TiKV."""
         kinds = (self.vector_index, self.inverted_index, self.full_text_index)
         return any(each is not None for each in kinds)
 
 
 class PolicyRef(Struct, frozen=True):
-    """A placement policy that is referred to."""
+    """A reference from a table or partition to a placement policy."""
 
     name: Name
 
 
 class PartitionDefinition(Struct, frozen=True):
-    """A partition, with the bounds or values of its rows as they are written in SQL."""
+    """One partition, with its RANGE bounds or LIST values as SQL text."""
 
     id: int
     name: Name
@@ -129,7 +130,7 @@ class PartitionDefinition(Struct, frozen=True):
 
 
 class Partition(Struct, frozen=True):
-    """How a table is parted; `enable` False is that it is not, though it was created so."""
+    """A table's partitioning; if `enable` is False, TiDB ignored it when creating the table."""
 
     type: int
     expr: str = ""
@@ -147,7 +148,7 @@ class Partition(Struct, frozen=True):
 
 
 class ForeignKey(Struct, frozen=True):
-    """A foreign key; `ref_schema` is empty where it was created by an old TiDB."""
+    """A foreign key; `database` is empty if an old TiDB version created it."""
 
     name: Name = field(name="fk_name")
     table: Name = field(name="ref_table")
@@ -170,7 +171,7 @@ class ForeignKey(Struct, frozen=True):
 
 
 class Constraint(Struct, frozen=True):
-    """A condition that rows must meet."""
+    """A CHECK constraint."""
 
     name: Name = field(name="constraint_name")
     expr_string: str
@@ -179,7 +180,7 @@ class Constraint(Struct, frozen=True):
 
 
 class TimeToLive(Struct, frozen=True):
-    """After which time rows are removed."""
+    """A table's TTL settings, which define when TiDB deletes expired rows."""
 
     column: Name
     interval_expr: str
@@ -189,7 +190,7 @@ class TimeToLive(Struct, frozen=True):
 
 
 class User(Struct, frozen=True):
-    """Who defined a view."""
+    """The user named as the DEFINER of a view."""
 
     name: str = field(name="Username", default="")
     host: str = field(name="Hostname", default="")
@@ -198,7 +199,7 @@ class User(Struct, frozen=True):
 
 
 class View(Struct, frozen=True):
-    """What makes a table a view."""
+    """The definition of a view (TiDB's ViewInfo)."""
 
     select: str = field(name="view_select")
     algorithm: int = field(name="view_algorithm", default=0)
@@ -207,7 +208,7 @@ class View(Struct, frozen=True):
 
 
 class Sequence(Struct, frozen=True):
-    """What makes a table a sequence."""
+    """The definition of a sequence (TiDB's SequenceInfo)."""
 
     start: int = field(name="sequence_start")
     has_cache: bool = field(name="sequence_cache")
@@ -220,10 +221,10 @@ class Sequence(Struct, frozen=True):
 
 
 class Table(Struct, frozen=True):
-    """A table, view or sequence.
+    """The definition of a table, view or sequence (TiDB's TableInfo).
 
-    `max_col_id` tells of columns that were dropped; rows may still have them.
-    The counters are next values, as `bkctl.tidb.schema.counters` describes them.
+    `max_col_id` reveals whether columns were dropped; rows may still contain their values. The
+    counters are next values, as `bkctl.tidb.schema.counters` describes them.
     """
 
     id: int
@@ -261,13 +262,13 @@ class Table(Struct, frozen=True):
 
     @property
     def columns(self) -> list[Column]:
-        """The complete ones, in their order, hidden ones among them."""
+        """The public columns in table order, including hidden columns."""
         complete = (each for each in self.cols or () if each.state == PUBLIC)
         return sorted(complete, key=lambda each: each.offset)
 
     @property
     def indexes(self) -> list[Index]:
-        """The complete ones."""
+        """The public indexes, without those that are being added or dropped."""
         return [each for each in self.index_info or () if each.state == PUBLIC]
 
     @property
@@ -292,18 +293,18 @@ class Table(Struct, frozen=True):
 
     @property
     def is_clustered(self) -> bool:
-        """Whether rows are kept by their primary key, and have no hidden row ids."""
+        """Whether rows are keyed by their primary key instead of a hidden row ID."""
         return self.pk_is_handle or self.is_common_handle
 
     @property
     def partitions(self) -> list[PartitionDefinition]:
-        """Those that have the rows; none where the table itself has them."""
+        """The table's partitions; empty if the table is not partitioned."""
         parted = self.partition is not None and self.partition.enable
         return (self.partition.definitions or []) if self.partition and parted else []
 
     @property
     def primary_columns(self) -> list[Column]:
-        """The columns of the primary key; none without one."""
+        """The columns of the primary key; empty if the table has no primary key."""
         if self.pk_is_handle:
             return [each for each in self.columns if each.has(PRIMARY)]
         for index in self.indexes:
@@ -313,7 +314,10 @@ class Table(Struct, frozen=True):
 
 
 def read_model(document: Document, shown: str) -> Table:
-    """Read a TableInfo; `shown`, if not empty, names the table in the CorruptionError."""
+    """Convert a TableInfo document to a Table; raise CorruptionError if it is invalid.
+
+    `shown`, if not empty, names the table in the error.
+    """
     try:
         table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:

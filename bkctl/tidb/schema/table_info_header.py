@@ -1,4 +1,4 @@
-"""What names need of a TableInfo: to read all of it takes thirty times as long."""
+"""Decodes only the IDs and names in a TableInfo, thirty times faster than decoding all of it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Struct, field
 from bkctl.errors import CorruptionError
 
 PUBLIC = 5
-"""The state of what is complete."""
+"""The schema state of an object that is not being added or dropped."""
 
 
 class _Name(Struct, frozen=True):
@@ -32,14 +32,14 @@ class _Index(Struct, frozen=True):
 
 
 class Named(Struct, frozen=True):
-    """The id and the name of an index, or of a partition."""
+    """The ID and name of an index or a partition."""
 
     id: int
     name: str
 
 
 class TableHead(Struct, frozen=True):
-    """The beginning of a TableInfo."""
+    """The IDs and names of a table and of its partitions and indexes."""
 
     id: int
     name: _Name
@@ -48,7 +48,7 @@ class TableHead(Struct, frozen=True):
 
     @property
     def partitions(self) -> tuple[Named, ...]:
-        """Those that have the rows; none where the table itself has them."""
+        """The table's partitions; empty if the table is not partitioned."""
         partition = self.partition
         if partition is None or not partition.enable:
             return ()
@@ -56,7 +56,7 @@ class TableHead(Struct, frozen=True):
 
     @property
     def indexes(self) -> tuple[Named, ...]:
-        """The complete ones."""
+        """The public indexes, without those that are being added or dropped."""
         return tuple(
             Named(each.id, each.name.text) for each in self.index_info or () if each.state == PUBLIC
         )
@@ -78,11 +78,15 @@ def read_name(data: bytes) -> str | None:
 
 
 def read_head(data: bytes, field: bytes) -> TableHead:
-    """Read a TableInfo; `field` names it in the CorruptionError for what is none."""
+    """Decode the IDs and names in a TableInfo; raise CorruptionError, naming
+    `field`, if invalid.
+    """
     try:
         head = _DECODER.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
-        raise CorruptionError(f"schema {field!a}: is no TableInfo ({e})") from None
+        raise CorruptionError(
+            f"schema {field!a}: the definition is not a valid TableInfo ({e})"
+        ) from None
     if not 0 < head.id < 1 << 63:
-        raise CorruptionError(f"schema {field!a}: has no id")
+        raise CorruptionError(f"schema {field!a}: the definition has no valid ID")
     return head

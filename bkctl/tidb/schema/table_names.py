@@ -1,4 +1,4 @@
-"""What tables are called, by the ids that their keys have."""
+"""Maps the table and index IDs that occur in keys to their names."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 
 
 class TableNames(Struct, frozen=True):
-    """Names of tables by their ids, as `db.table`, of a partition `db.table/partition`.
+    """Table and index names by ID.
 
-    Those of indexes are by the table's, or partition's, id and their own.
+    `tables` maps a physical ID to `db.table` or `db.table/partition`. `indexes` maps a physical ID
+    and an index ID to the index name.
     """
 
     tables: dict[int, str] = field(default_factory=dict)
@@ -21,19 +22,19 @@ class TableNames(Struct, frozen=True):
 
     @property
     def listed(self) -> tuple[str, ...]:
-        """The tables without their partitions, sorted."""
+        """The sorted names of all tables, without partition names."""
         return tuple(sorted(self._whole))
 
     @classmethod
     def of(cls, tables: Iterable[TableInfo]) -> TableNames:
-        """The names of all that have keys."""
+        """Return the names of the given tables and of their partitions and indexes."""
         names = cls()
         for table in tables:
             names.add(table)
         return names
 
     def add(self, table: TableInfo) -> None:
-        """Know one more."""
+        """Add the names of a table and of its partitions and indexes."""
         self._whole.append(table.full_name)
         self.tables.update(table.physical_names)
         for table_id in table.physical_ids:

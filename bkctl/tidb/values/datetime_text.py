@@ -1,4 +1,4 @@
-"""Points in time as lines of text, many at a time: four letters are looked up at once.
+"""Formats dates and times as text, vectorized with lookup tables of four characters each.
 
 2024 | -02- | 29 2 | 3:59 | :58. | 1234 | 5600
 """
@@ -24,7 +24,7 @@ _SECONDS = _table(f":{second:02}." for second in range(64))
 
 
 def moment_lines(packed: U64, *, has_fraction: bool) -> U8:
-    """One for each, packed as rows have them: YYYY-MM-DD HH:MM:SS. and maybe a fraction."""
+    """Format packed datetimes as rows of `YYYY-MM-DD HH:MM:SS.`, with an optional fraction."""
     months = packed >> 46
     years = months // 13
     lines = np.empty((len(packed), 7 if has_fraction else 5), "<u4")

@@ -1,7 +1,8 @@
-"""DECIMALs as text, many at a time.
+"""Formats batches of DECIMAL values as text.
 
-Nine digits are in four bytes, the rest of those before the point, and of those behind it, in fewer;
-the first bit is set in what is not negative, and all other bits are turned round in what is.
+Each group of nine digits is stored in four bytes; the leftover digits before and after the decimal
+point take fewer. The first bit is set for non-negative values, and all other bits are inverted for
+negative values.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ _GROUP, _GROUP_SIZE = 9, 4
 
 
 def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
-    """Those with so many digits before the point, and behind it, by the rows of their bytes."""
+    """Format DECIMALs with `whole` digits before the point and `scale` digits after it.
+
+    `stored` has the bytes of one value per row, and is modified in place.
+    """
     is_negative = stored[:, 0] < 0x80
     stored ^= np.where(is_negative, 0xFF, 0).astype(np.uint8)[:, None]
     stored[:, 0] ^= 0x80
-    # A sign, the digits before the point, of which there is one at least, the point, and the rest.
+    # The layout is a sign, at least one integer digit, the point and the fraction.
     point = 1 + max(whole, 1)
     lines = np.full((len(stored), point + 1 + scale), ord("."), np.uint8)
     lines[:, 1] = ord("0")
@@ -33,13 +37,13 @@ def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
         lines[:, place : place + count] = digits(number, count)
         at, place, total = at + width, place + count, total | number
     is_digit = lines[:, 1:point] != ord("0")
-    is_digit[:, -1] = True  # the last one stays
+    is_digit[:, -1] = True  # keep at least one digit
     ends = lines.shape[1] - (scale == 0)
     return with_signs(lines, is_digit.argmax(axis=1) + 1, ends, is_negative & (total > 0))
 
 
 def _groups(whole: int, scale: int) -> list[int]:
-    """The numbers of digits that are stored together."""
+    """Return the number of digits in each stored group, from left to right."""
     head = [whole % _GROUP] if whole % _GROUP else []
     tail = [scale % _GROUP] if scale % _GROUP else []
     return head + [_GROUP] * (whole // _GROUP + scale // _GROUP) + tail

@@ -1,14 +1,14 @@
-"""The values of a column, many at a time: as numbers, as moments, and as the text SQL gives.
+"""Decodes the values of a column in batches: as numbers, as dates and times, or as SQL text.
 
-    whole numbers    1, 2, 4 or 8 bytes, LE; also ENUM, SET (a bit for each of its names) and BIT
-    REAL             8 bytes that sort
+    integers         1, 2, 4 or 8 bytes, LE; also ENUM, SET (one bit per member) and BIT
+    REAL             8 sortable bytes
     DECIMAL          precision, scale, then nine digits in four bytes, the rest in fewer
     DATE, DATETIME   (year * 13 + month) << 5 | day, << 17 | hour << 12 | minute << 6 | second,
     and TIMESTAMP    << 24 | microseconds; TIMESTAMP in UTC
     TIME             nanoseconds
-    texts            as they are; vectors: their length (4), then so many REALs of 4 bytes
+    strings          unchanged; vectors: their length (4), then that many 4-byte floats
 
-Where a cell is empty, what comes of it means nothing. Source: TiDB's types, codec and server.
+The result for an empty cell is undefined. Source: TiDB's types, codec and server packages.
 """
 
 from __future__ import annotations
@@ -38,28 +38,28 @@ WHOLE = frozenset({TINY, SHORT, LONG, LONGLONG, INT24})
 REALS = frozenset({FLOAT, DOUBLE})
 MOMENTS = frozenset({DATE, DATETIME, TIMESTAMP})
 TEXTS = frozenset({15, 249, 250, 251, 252, 253, 254})
-"""What is stored as it is, be it text or bytes."""
+"""The string and blob types, whose bytes are stored unchanged."""
 
 NUMBERS = WHOLE | REALS | {DECIMAL, YEAR}
-"""What is written without quotes."""
+"""The types whose values are written without quotes."""
 
 _FEW = 1 << 12
 _MICROSECOND = 1000
 
 
 class Moments(Struct, frozen=True):
-    """Points in time by their parts, any of which may be zero."""
+    """A batch of dates and times split into their fields, any of which may be zero."""
 
     year: I64
     month: I64
     day: I64
     second: I64
-    """Of the day."""
+    """Seconds since midnight."""
     micros: I64
 
     @property
     def is_real(self) -> npt.NDArray[np.bool_]:
-        """Whether a calendar has the date."""
+        """A mask of the values that are valid calendar dates."""
         year, month, day = self.year, self.month, self.day
         is_leap = (year % 4 == 0) & ((year % 100 != 0) | (year % 400 == 0))
         longest = _MONTHS[np.minimum(month, 13)] + (is_leap & (month == 2))
@@ -68,8 +68,8 @@ class Moments(Struct, frozen=True):
 
     @property
     def days(self) -> I64:
-        """Since 1970, of what is real."""
-        # Years that begin in March end with the day that is not in all of them.
+        """The number of days since 1970-01-01; meaningful only for valid dates."""
+        # Start years in March, so that the leap day is the last day of a year.
         year = self.year - (self.month <= 2)
         month = (self.month + 9) % 12
         of_year = (153 * month + 2) // 5 + self.day - 1
@@ -81,9 +81,10 @@ _MONTHS = np.array([0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 0], np.in
 
 
 def whole_numbers(column: Column, values: ByteStrings) -> I64 | U64:
-    """Whole numbers of the column's sign.
+    """Decode an integer column as signed or unsigned, according to its type.
 
-    What does not fit the column is as SQL shows it: changing a column's type has left such.
+    Out-of-range values, which a change of the column's type can leave, are returned as SQL shows
+    them.
     """
     is_unsigned = bool(column.type.flags & UNSIGNED) and column.type.kind != YEAR
     if not is_unsigned:
@@ -93,21 +94,21 @@ def whole_numbers(column: Column, values: ByteStrings) -> I64 | U64:
 
 
 def signed(values: ByteStrings) -> I64:
-    """Whole numbers with a sign."""
+    """Decode little-endian signed integers of up to 8 bytes."""
     numbers: I64 = _shifted(values).view(np.int64) >> _unused(values).astype(np.int64)
     return numbers
 
 
 def unsigned(values: ByteStrings) -> U64:
-    """Whole numbers without one."""
+    """Decode little-endian unsigned integers of up to 8 bytes."""
     numbers: U64 = _shifted(values) >> _unused(values)
     return numbers
 
 
 def _shifted(values: ByteStrings) -> U64:
-    """Each number's bytes as the highest of eight; those behind it do not matter."""
+    """Load each integer into the highest bytes of a 64-bit word, dropping the bytes after it."""
     if (is_long := values.lengths > 8).any():
-        raise DamagedRowError(int(is_long.argmax()), "a whole number has more than 8 bytes")
+        raise DamagedRowError(int(is_long.argmax()), "an integer value is longer than 8 bytes")
     read = gather(values.data, values.starts, 8).view("<u8").ravel()
     read[values.lengths == 0] = 0
     shifted: U64 = read << _unused(values)
@@ -115,16 +116,16 @@ def _shifted(values: ByteStrings) -> U64:
 
 
 def _unused(values: ByteStrings) -> U64:
-    # What is empty has no number: a shift by all bits is not defined.
+    # Treat an empty value as one byte, because a shift by 64 bits is undefined.
     unused: U64 = (64 - 8 * np.maximum(values.lengths, 1)).astype(np.uint64)
     return unused
 
 
 def reals(values: ByteStrings) -> npt.NDArray[np.float64]:
-    """Numbers of floating point; FLOAT has them as DOUBLE."""
+    """Decode FLOAT or DOUBLE values; TiDB stores both as 8-byte doubles."""
     has_value = values.lengths > 0
     if (is_other := has_value & (values.lengths != 8)).any():
-        raise DamagedRowError(int(is_other.argmax()), "a REAL does not have 8 bytes")
+        raise DamagedRowError(int(is_other.argmax()), "a floating-point value is not 8 bytes long")
     bits = gather(values.data, values.starts, 8).view(">u8").ravel().astype(np.uint64)
     is_positive = bits >> np.uint64(63) == 1
     bits = np.where(is_positive, bits ^ np.uint64(1 << 63), ~bits)
@@ -132,7 +133,7 @@ def reals(values: ByteStrings) -> npt.NDArray[np.float64]:
 
 
 def moments(values: ByteStrings) -> Moments:
-    """Points in time."""
+    """Decode packed DATE, DATETIME or TIMESTAMP values into their fields."""
     packed = unsigned(values).view(np.int64)
     date, time = packed >> 41, packed >> 24 & 0x1FFFF
     second = (time >> 12) * 3600 + (time >> 6 & 63) * 60 + (time & 63)
@@ -141,9 +142,9 @@ def moments(values: ByteStrings) -> Moments:
 
 
 def texts(column: Column, values: ByteStrings) -> ByteStrings:
-    """Values as SQL gives them: text, or bytes where the column has those.
+    """Format a column's values as a SELECT returns them: as text, or as bytes for binary types.
 
-    Raises DamagedRowError, and CorruptionError for a type that is unknown.
+    Raise DamagedRowError for a corrupt value, and CorruptionError for an unknown column type.
     """
     kind = column.type
     if kind.kind in WHOLE:
@@ -181,9 +182,9 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
 
 
 def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> ByteStrings:
-    """Numbers with the fewest digits that tell them.
+    """Format floating-point numbers with the fewest digits that identify them.
 
-    With `is_short`, very large and very small ones of FLOAT have six, as MySQL gives them.
+    With `is_short`, very large and very small FLOAT values are rounded to six digits, as in MySQL.
     """
     with np.errstate(over="ignore"):
         numbers = numbers.astype(np.float32 if is_single else np.float64)
@@ -191,12 +192,12 @@ def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> Byt
 
 
 def decimal_texts(values: ByteStrings) -> ByteStrings:
-    """DECIMALs with all digits behind the point."""
+    """Format DECIMAL values as text, keeping all digits after the decimal point."""
     has_value = values.lengths > 0
     if not has_value.any():
         return values
     if (is_short := has_value & (values.lengths < 3)).any():
-        raise DamagedRowError(int(is_short.argmax()), "a DECIMAL is cut short")
+        raise DamagedRowError(int(is_short.argmax()), "a DECIMAL value is truncated")
     shapes = gather(values.data, values.starts, 2).view("<u2").ravel()
     shapes[~has_value] = shapes[has_value.argmax()]
     if (shapes == shapes[0]).all():
@@ -209,17 +210,20 @@ def decimal_texts(values: ByteStrings) -> ByteStrings:
 
 
 def _of_shape(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
-    """DECIMALs of one precision and scale, and their rows; what is empty comes to anything."""
+    """Format DECIMALs of one precision and scale; `rows` are their row indexes, for errors."""
     precision, scale = shape & 0xFF, shape >> 8
     size = 2 + decimal_size(precision, scale) if scale <= precision else 0
     if (is_other := (values.lengths > 0) & (values.lengths != size)).any():
-        raise DamagedRowError(int(rows[is_other.argmax()]), "a DECIMAL has a wrong length")
+        raise DamagedRowError(
+            int(rows[is_other.argmax()]),
+            "a DECIMAL value has the wrong length for its precision and scale",
+        )
     starts = np.where(values.lengths > 0, values.starts + 2, 0)
     return decimal_lines(gather(values.data, starts, size - 2), precision - scale, scale)
 
 
 def moment_texts(column: Column, found: Moments) -> ByteStrings:
-    """Points in time with as many digits behind the second as the column has."""
+    """Format dates and times as text, with the column's number of fractional digits."""
     hour, second = np.divmod(found.second, 3600)
     minute, second = np.divmod(second, 60)
     date = (found.year * 13 + found.month) << 5 | found.day
@@ -236,12 +240,12 @@ def _packed_texts(column: Column, packed: U64) -> ByteStrings:
 
 
 def _time_texts(nanoseconds: I64, places: int) -> ByteStrings:
-    """A sign, and two digits of hours at least."""
+    """Format TIME values as `[-]HH:MM:SS`, with at least two hour digits and `places` decimals."""
     second, micros = np.divmod(np.abs(nanoseconds) // _MICROSECOND, 10**6)
     minute, second = np.divmod(second, 60)
     hour, minute = np.divmod(minute, 60)
     if (is_long := hour > 999).any():
-        raise DamagedRowError(int(is_long.argmax()), "a TIME has more than 999 hours")
+        raise DamagedRowError(int(is_long.argmax()), "a TIME value has more than 999 hours")
     shown = np.full((len(hour), 11 + places), ord(":"), np.uint8)
     shown[:, 1:4] = digits(hour, 3)
     shown[:, 5:7] = digits(minute, 2)
@@ -256,7 +260,9 @@ def _time_texts(nanoseconds: I64, places: int) -> ByteStrings:
 def _set_texts(numbers: U64, names: Sequence[bytes]) -> ByteStrings:
     if (is_more := numbers > (1 << len(names)) - 1).any():
         row = int(is_more.argmax())
-        raise DamagedRowError(row, f"a SET has names that its column has not: {numbers[row]:b}")
+        raise DamagedRowError(
+            row, f"a SET value has members that its column does not define: bits {numbers[row]:b}"
+        )
     found, places = _distinct(numbers)
     shown = [
         b",".join(name for bit, name in enumerate(names) if number >> bit & 1)
@@ -266,24 +272,27 @@ def _set_texts(numbers: U64, names: Sequence[bytes]) -> ByteStrings:
 
 
 def _distinct(numbers: U64) -> tuple[U64 | I64, I64]:
-    """The different numbers, and for each number the place of its own among them."""
+    """Return the distinct numbers, and the index of each input number among them."""
     if int(numbers.max(initial=0)) >= _FEW:
         found, places = np.unique(numbers, return_inverse=True)
         return found, places.ravel()
-    is_there = np.zeros(_FEW, np.bool_)
-    is_there[numbers] = True
-    return np.flatnonzero(is_there), (np.cumsum(is_there) - 1)[numbers]
+    is_present = np.zeros(_FEW, np.bool_)
+    is_present[numbers] = True
+    return np.flatnonzero(is_present), (np.cumsum(is_present) - 1)[numbers]
 
 
 def _vector_texts(values: ByteStrings) -> ByteStrings:
-    """Their numbers side by side, in brackets."""
+    """Format vectors as comma-separated numbers in square brackets."""
     has_value = values.lengths > 0
     counts = gather(values.data, values.starts, 4).view("<u4").ravel().astype(np.int64)
     if (is_other := has_value & (values.lengths != 4 + 4 * counts)).any():
-        raise DamagedRowError(int(is_other.argmax()), "a vector has a wrong length")
+        raise DamagedRowError(
+            int(is_other.argmax()),
+            "a VECTOR value has the wrong length for its number of dimensions",
+        )
     own = ByteStrings(values.data, values.starts + 4 * has_value, values.lengths - 4 * has_value)
     shown = plain_texts(own.side_by_side().view("<f4"))
-    # Each number has a sign behind it, and each vector one before it; an empty one has both.
+    # A comma or ] follows each number, and [ starts each vector; an empty vector is [].
     sums = np.concatenate(([0], np.cumsum(shown.lengths + 1)))
     ends = np.cumsum(own.lengths // 4)
     sizes = 1 + np.maximum(np.diff(sums[ends], prepend=0), 1)
@@ -311,7 +320,7 @@ def _of_numbers(numbers: I64 | U64) -> ByteStrings:
 
 
 def _lines(rows: U8, width: int) -> ByteStrings:
-    """The first `width` letters of each row."""
+    """Return the first `width` characters of each row of a byte matrix as strings."""
     count, stride = rows.shape
     starts, lengths = np.arange(count) * stride, np.full(count, width, np.int64)
     return ByteStrings(rows.ravel(), starts, lengths, width, stride=stride)

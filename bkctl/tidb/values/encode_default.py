@@ -1,10 +1,11 @@
-"""The default of a column as rows hold it, for rows that are older than the column.
+"""Encodes a column's default value for the rows that were written before the column was added.
 
-TiDB does not touch rows when a column is added: whoever reads a row without it takes the column's
-`origin_default`. A table that is created anew has none, so there the value must be in the rows.
+TiDB does not rewrite rows for ADD COLUMN: a reader that finds no value uses the column's
+`origin_default`. A newly created table has no such default, so the value must be written into the
+restored rows.
 
-The default is the text that was in the statement, or nearly so: each reader casts it to the type,
-as an INSERT would. Source: TiDB's rowcodec, codec, table and types packages.
+The default is stored roughly as the text in the statement, and each reader casts it to the column's
+type, as an INSERT would. Source: TiDB's rowcodec, codec, table and types packages.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ _DURATION = re.compile(r"(-?)(\d{1,3}):(\d{2}):(\d{2})(?:\.(\d{1,6}))?", re.ASCI
 
 
 def stored_default(column: Column) -> StoredValue | None:
-    """What older rows have in a column; None is NULL.
+    """Return the encoded value that a column has in rows older than the column; None means NULL.
 
-    Raises UsageError for a value that bkctl cannot write.
+    Raise UsageError if bkctl cannot encode the default.
     """
     default = column.origin_default
     try:
@@ -127,14 +128,17 @@ def _year(kind: FieldType, text: str) -> StoredValue:
 
 
 def _full_year(year: int) -> int:
-    """Years of two digits are of 1970 to 2069."""
+    """Expand a two-digit year to the range 1970 to 2069."""
     if year < 100:
         return year + (1900 if year >= _TURN_OF_CENTURY else 2000)
     return year
 
 
 def _bits(kind: FieldType, data: bytes) -> int:
-    """Those of the bytes, but TiDB takes some for words: 98 is "b", which is no bits to it."""
+    """Return a BIT default as an integer, reading its bytes as a literal where TiDB does.
+
+    For example, the byte 98 is "b", which TiDB takes for an empty bit literal.
+    """
     if kind.length == 1 and data.lower() in _SINGLE_BITS:
         return _SINGLE_BITS[data.lower()]
     if literal := _BIT_LITERAL.fullmatch(data):
@@ -160,7 +164,7 @@ def _vector(kind: FieldType, text: str) -> StoredValue:
 
 
 def _moment(kind: FieldType, text: str) -> StoredValue:
-    """Most are written in full; a DATE may have any signs between its parts, or none."""
+    """Encode a date or time default; a DATE may use any separators between its fields, or none."""
     parts, _, fraction = text.strip().partition(".")
     numbers = re.findall(r"\d+", parts, re.ASCII)
     if len(numbers) < 3:

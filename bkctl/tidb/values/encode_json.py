@@ -1,4 +1,4 @@
-"""A JSON document as rows have it, made from its text; `json_values` tells how it looks."""
+"""Encodes JSON text in TiDB's binary JSON format, which `json_text` describes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _LARGEST = 1 << 63
 
 
 def stored_json(text: str) -> bytes:
-    """The document with its kind before it; ValueError for a text that is none."""
+    """Return the binary JSON for `text`, including its type code; raise ValueError if invalid."""
     kind, data = _stored(json.loads(text))
     return bytes([kind]) + data
 
@@ -36,7 +36,7 @@ def _stored(value: object) -> tuple[int, bytes]:
 
 
 def _container(names: list[bytes], members: list[object]) -> bytes:
-    """Where names and values are, counted from the container's beginning; then these."""
+    """Encode a JSON object or array: the offsets of its keys and values, then their data."""
     head, data = b"", b""
     begin = 8 + 6 * len(names) + 5 * len(members)
     for name in names:

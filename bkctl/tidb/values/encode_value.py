@@ -1,11 +1,11 @@
-"""Values as rows of each format hold them.
+"""Encodes single column values in both of TiDB's row formats.
 
-    of              format 2                        format 1: a flag, and
-    whole numbers   1, 2, 4 or 8 bytes, LE          a varint
-    REAL            8 bytes that sort               the same
-    DECIMAL         precision, scale, digits        the same
-    texts           as they are                     length, the same
-    JSON, vectors   as they are                     the same
+    type            format 2                        format 1: a type flag, then
+    integers        1, 2, 4 or 8 bytes, LE          a varint
+    REAL            8 sortable bytes                as in format 2
+    DECIMAL         precision, scale, digits        as in format 2
+    strings         unchanged                       the length, then the bytes
+    JSON, vectors   unchanged                       as in format 2
 
 Source: TiDB's rowcodec and codec packages.
 """
@@ -27,54 +27,58 @@ _EXACT = Context(prec=200, rounding=ROUND_HALF_UP)
 
 
 class StoredValue(Struct, frozen=True):
-    """A value as rows of each format hold it."""
+    """One column value, encoded in each of the two row formats."""
 
     format_2: bytes
     format_1: bytes
 
 
 def text(data: bytes) -> StoredValue:
-    """A text, or bytes."""
+    """Encode a string or binary value."""
     return StoredValue(data, bytes([_TEXT]) + encode_zigzag(len(data)) + data)
 
 
 def json(data: bytes) -> StoredValue:
-    """A JSON document with its kind before it."""
+    """Encode a binary JSON document, which must start with its type code."""
     return _both(_JSON, data)
 
 
 def vector(data: bytes) -> StoredValue:
-    """A vector behind its length."""
+    """Encode a vector, whose bytes must start with its length."""
     return _both(_VECTOR, data)
 
 
 def signed(number: int) -> StoredValue:
-    """A whole number with a sign."""
+    """Encode a signed integer."""
     size = next(size for size in (1, 2, 4, 8) if -(1 << size * 8 - 1) <= number < 1 << size * 8 - 1)
     data = number.to_bytes(size, "little", signed=True)
     return StoredValue(data, bytes([_SIGNED]) + encode_zigzag(number))
 
 
 def unsigned(number: int) -> StoredValue:
-    """A whole number without one."""
+    """Encode an unsigned integer."""
     size = next(size for size in (1, 2, 4, 8) if 0 <= number < 1 << size * 8)
     return StoredValue(number.to_bytes(size, "little"), bytes([_UNSIGNED]) + encode_uvarint(number))
 
 
 def real(number: float) -> StoredValue:
-    """A number of floating point."""
+    """Encode a floating-point number."""
     (bits,) = struct.unpack(">Q", struct.pack(">d", number + 0.0))  # -0 is 0
     stored = bits ^ (1 << 64) - 1 if bits >> 63 else bits | 1 << 63
     return _both(_REAL, stored.to_bytes(8, "big"))
 
 
 def rounded(number: Decimal, scale: int) -> Decimal:
-    """With so many digits behind the point; what is between two numbers goes away from zero."""
+    """Round a decimal to `scale` fractional digits, with ties away from zero."""
     return number.quantize(Decimal(1).scaleb(-scale), context=_EXACT)
 
 
 def decimal(number: Decimal, precision: int, scale: int) -> StoredValue:
-    """Nine digits in four bytes each, the rest in fewer; those before the point begin with it."""
+    """Encode a DECIMAL(precision, scale); raise InvalidOperation if the number does not fit.
+
+    Groups of nine digits take four bytes. The shorter leftover group comes first in the integer
+    part and last in the fraction.
+    """
     number = rounded(number, scale)
     digits = f"{number.copy_abs():f}"
     whole, _, fraction = digits.partition(".")

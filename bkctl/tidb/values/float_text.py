@@ -1,6 +1,6 @@
-"""Numbers of floating point as text, in the fewest digits that tell them.
+"""Formats floating-point numbers with the fewest digits that identify them.
 
-Where those are few they are found many at a time, else Python writes each.
+Numbers with few digits are formatted in vectorized batches; Python formats the rest one by one.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ _POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
 
 
 def plain_texts(numbers: Reals) -> ByteStrings:
-    """FLOATs or DOUBLEs, by their type, without exponents."""
+    """Format FLOAT or DOUBLE values, depending on the array's dtype, without exponents."""
     shown, others = _short_texts(numbers)
     return _replaced(shown, others, map(positional, _written(numbers[others])))
 
 
 def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
-    """Numbers as SQL shows them: very large and very small ones have exponents.
+    """Format floats as SQL does, with exponents for very large and very small numbers.
 
-    With `is_rounded`, these have six digits. What is no number is 0.
+    With `is_rounded`, numbers with an exponent have six digits. NaN and infinity become 0.
     """
     shown, others = _short_texts(numbers)
     numbers = numbers[others]
     sizes, kind = np.abs(numbers), numbers.dtype.type
     is_plain = (sizes >= kind(_LEAST_PLAIN)) & (sizes < kind(_MOST_PLAIN)) | (sizes == 0)
     texts = []
-    for number, text, has_none in zip(
+    for number, text, has_no_exponent in zip(
         numbers.tolist(), _written(numbers), is_plain.tolist(), strict=True
     ):
-        if has_none:
+        if has_no_exponent:
             texts.append(positional(text))
         elif not np.isfinite(number):
             texts.append("0")
@@ -52,13 +52,13 @@ def sql_texts(numbers: Reals, *, is_rounded: bool) -> ByteStrings:
 
 
 def _written(numbers: Reals) -> Iterable[str]:
-    """Numbers as Python writes them."""
+    """Return Python's shortest representation of each number."""
     is_single = numbers.dtype == np.float32
     return numbers.astype("U32").tolist() if is_single else map(repr, numbers.tolist())
 
 
 def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStrings:
-    """The strings with others in some places."""
+    """Return `shown` with the strings at the indexes `places` replaced by `texts`."""
     if not len(places):
         return shown
     others = ByteStrings.of([text.encode() for text in texts])
@@ -67,30 +67,30 @@ def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStri
 
 
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
-    """Numbers without exponents, and the places of those that it takes a closer look to write."""
+    """Format the numbers that have few digits; also return the indexes of the remaining numbers."""
     whole, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)
     places[others] = 0
     powers = _POWERS[places]
     above = whole // powers
-    behind = (whole - above * powers) * _POWERS[places.max(initial=0) - places]
-    return number_texts(above.view(np.uint64), np.signbit(numbers), behind, places), others
+    fraction = (whole - above * powers) * _POWERS[places.max(initial=0) - places]
+    return number_texts(above.view(np.uint64), np.signbit(numbers), fraction, places), others
 
 
 def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
-    """Numbers above zero as whole ones, and how many of the digits of those are behind the point.
+    """Scale non-negative floats to integers, and return them with their numbers of decimal places.
 
-    That is -1 where a number needs more digits than can be told without looking at it closer.
+    The number of places is -1 for a value that needs more digits than this fast path can verify.
     """
     is_single = sizes.dtype == np.float32
-    with np.errstate(invalid="ignore"):  # damaged ones may be no numbers
+    with np.errstate(invalid="ignore"):  # corrupt values may be NaN
         exact = sizes.astype(np.float64)
     found, places = np.zeros(len(sizes), np.int64), np.full(len(sizes), -1)
-    # Those above have zeros instead of some of their digits.
+    # Larger numbers are printed with zeros in place of their last digits.
     is_open = exact < (_MOST_SINGLE if is_single else _MOST)
     exact = np.where(is_open, exact, 0)
     for place in range(_MOST_PLACES + 1):
-        # A FLOAT is multiplied exactly; a DOUBLE is the only one to begin with the same 15 digits.
+        # Scaling a FLOAT is exact, and 15 significant digits identify a DOUBLE uniquely.
         whole = np.rint(exact * 10.0**place)
         again = whole / 10.0**place
         if is_single:
@@ -108,7 +108,7 @@ def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
 
 
 def positional(shown: str) -> str:
-    """A number that Python has written, without an exponent, and without a point at its end."""
+    """Rewrite the `repr` of a float without an exponent and without a trailing `.0`."""
     mantissa, _, exponent = shown.partition("e")
     if not exponent:
         return mantissa.removesuffix(".0")
@@ -121,15 +121,16 @@ def positional(shown: str) -> str:
 
 
 def scientific(shown: str) -> tuple[str, int]:
-    """The same number, of at least 0.1 where it has no exponent: one digit before its point, and
-    the exponent.
+    """Split the `repr` of a float into a mantissa with one integer digit, and an exponent.
+
+    A number written without an exponent must be at least 0.1.
     """
     sign, digits, point = _digits(shown)
     return f"{sign}{digits[0]}.{digits[1:]}".removesuffix("."), point - 1
 
 
 def _digits(shown: str) -> tuple[str, str, int]:
-    """Its sign, its digits without zeros at their end, and how many are before the point."""
+    """Split a float's `repr` into sign, digits without trailing zeros, and the point's position."""
     mantissa, _, exponent = shown.partition("e")
     whole, _, fraction = mantissa.lstrip("-").partition(".")
     digits = (whole + fraction).rstrip("0")

@@ -1,4 +1,4 @@
-"""Numbers as text, many at a time: four digits are looked up at once."""
+"""Formats batches of integers as text, using a lookup table of four digits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _POWERS = 10 ** np.arange(1, 20, dtype=np.uint64)
 
 
 def digits(numbers: I64 | U64, width: int) -> U8:
-    """The last `width` digits of each, none below zero, as rows of text."""
+    """Return the last `width` digits of each non-negative number as a row of ASCII bytes."""
     groups = -(-width // 4)
     rows = np.empty((len(numbers), groups), "<u4")
     for place in reversed(range(groups)):
@@ -24,9 +24,10 @@ def digits(numbers: I64 | U64, width: int) -> U8:
 def number_texts(
     whole: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
 ) -> ByteStrings:
-    """Numbers by what they are without their signs.
+    """Format numbers from their absolute integer parts, their signs and optional fractions.
 
-    `places` of the digits of `fractions`, which have as many as the largest, are behind the point.
+    `fractions` are scaled to the largest value in `places`; each number shows its first `places`
+    fractional digits.
     """
     sizes = np.ones(len(whole), np.int64)
     for power in _POWERS[: len(str(int(whole.max(initial=0)))) - 1]:
@@ -42,7 +43,7 @@ def number_texts(
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:
-    """Each line's letters from the first to the end, behind a minus where it is negative."""
+    """Slice each row of `lines` from `firsts` to `ends`, with a minus sign before negative ones."""
     rows = np.flatnonzero(is_negative)
     firsts[rows] -= 1
     lines[rows, firsts[rows]] = ord("-")

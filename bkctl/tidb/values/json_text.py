@@ -1,14 +1,14 @@
-"""JSON as rows have it, written as text the way TiDB shows it.
+"""Converts TiDB's binary JSON to text, as TiDB displays it.
 
-    kind (1), then     01 object   members (4), size (4), for each key where it is (4) and its
-                                   length (2), for each value its kind (1) and where it is (4)
-                       03 array    the same without keys
-                       04 literal  00 null, 01 true, 02 false; in place of where a value is
-                       09 0A 0B    whole number, the same unsigned, REAL: 8 bytes, LE
-                       0C text     its length as a varint before it
-                       0D opaque   a type, then as a text
+    type (1), then     01 object   count (4), size (4), for each key its offset (4) and length (2),
+                                   for each value its type (1) and offset (4)
+                       03 array    like an object, without keys
+                       04 literal  00 null, 01 true, 02 false; stored in place of the offset
+                       09 0A 0B    signed integer, unsigned integer, REAL: 8 bytes, LE
+                       0C string   a varint length, then the bytes
+                       0D opaque   a type byte, then like a string
                        0E 0F 10    DATE, DATETIME, TIMESTAMP: 8 bytes
-                       11 TIME     nanoseconds (8), digits behind the point (4)
+                       11 TIME     nanoseconds (8), number of fractional digits (4)
 
 Source: TiDB's types package, and MySQL's binary JSON.
 """
@@ -53,7 +53,7 @@ def json_text(stored: bytes) -> str:
     try:
         return _Document(stored, _FIXED).text()
     except (IndexError, struct.error, UnicodeDecodeError):
-        raise CorruptionError("a JSON document is cut short") from None
+        raise CorruptionError("a JSON document is truncated") from None
 
 
 def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
@@ -69,16 +69,16 @@ def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
             return text, []
         return text, list(_Document(stored, _FIXED).typed_values())
     except (IndexError, struct.error, UnicodeDecodeError):
-        raise CorruptionError("a JSON document is cut short") from None
+        raise CorruptionError("a JSON document is truncated") from None
 
 
 def real_text(number: float) -> str:
-    """A number as JSON has it: the fewest digits that tell it."""
+    """Format a float as a JSON number, with the fewest digits that identify it."""
     shown = repr(number)
     if 1e-6 <= abs(number) < 1e21 or not number:
         return positional(shown)
     if "n" in shown:
-        raise CorruptionError(f"a JSON document has the number {shown}")
+        raise CorruptionError(f"a JSON document contains the non-finite number {shown}")
     mantissa, exponent = scientific(shown)
     return f"{mantissa}e{exponent:+}"
 
@@ -89,22 +89,28 @@ def _real_with_point(data: bytes, at: int) -> str:
 
 
 class _Document:
-    """Reads a document; no byte may be of two values, or a damaged one could grow without end."""
+    """Decodes one binary JSON document.
+
+    It reads no more bytes than the document has, so that overlapping values in a corrupt document
+    cannot produce unbounded output.
+    """
 
     def __init__(self, data: bytes, fixed: dict[int, Callable[[bytes, int], str]]) -> None:
         self._data, self._left, self._fixed = data, len(data), fixed
         self.has_typed_values = False
 
     def text(self) -> str:
-        """The whole of it, which may be nested thousands deep, as calls may not."""
+        """Return the document as text, without recursion: it may be nested thousands of levels
+        deep.
+        """
         shown: list[str] = []
-        to_come: list[str | tuple[int, int]] = [(self._data[0], 1)]
-        while to_come:
-            piece = to_come.pop()
+        pending: list[str | tuple[int, int]] = [(self._data[0], 1)]
+        while pending:
+            piece = pending.pop()
             if isinstance(piece, str):
                 shown.append(piece)
             elif piece[0] in (OBJECT, ARRAY):
-                to_come += self._container(*piece)
+                pending += self._container(*piece)
             else:
                 shown.append(self._scalar(*piece))
         return "".join(shown)
@@ -112,9 +118,9 @@ class _Document:
     def typed_values(self) -> Iterator[TypedValue]:
         """Yield the dates, times and binary strings of a document that `text` has accepted."""
         data = self._data
-        to_come = [("$", data[0], 1)]
-        while to_come:
-            path, kind, at = to_come.pop()
+        pending = [("$", data[0], 1)]
+        while pending:
+            path, kind, at = pending.pop()
             if kind in _SQL_TYPES:
                 shown = self._scalar(kind, at)[1:-1]
                 yield TypedValue(path, f"CAST('{shown}' AS {_SQL_TYPES[kind]})")
@@ -126,13 +132,15 @@ class _Document:
                 else:
                     steps = [f"[{index}]" for index in range(count)]
                 members = self._take(at + 8 + (6 * count if kind == OBJECT else 0), 5 * count)
-                to_come += (
+                pending += (
                     (path + step, own, at + place)
                     for step, (own, place) in zip(steps, _MEMBER.iter_unpack(members), strict=True)
                 )
 
     def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
-        """Text, and the kinds and places of containers in it; what comes first is last."""
+        """Return a container's text pieces and nested containers (type,
+        offset), in reverse order.
+        """
         (count,) = _COUNT.unpack_from(self._data, at)
         if not count:
             return ["{}" if kind == OBJECT else "[]"]
@@ -144,20 +152,20 @@ class _Document:
             before = chain(("[",), repeat(", "))
         pieces: list[str | tuple[int, int]] = []
         shown: list[str] = []
-        for begun, (own, place) in zip(before, _MEMBER.iter_unpack(members), strict=False):
+        for prefix, (own, place) in zip(before, _MEMBER.iter_unpack(members), strict=False):
             if own == TEXT:
-                shown.append(f'{begun}"{_escaped(self._text(at + place))}"')
+                shown.append(f'{prefix}"{_escaped(self._text(at + place))}"')
             elif own == LITERAL:
-                shown.append(begun + LITERALS[place & 0xFF])
+                shown.append(prefix + LITERALS[place & 0xFF])
             elif own in (OBJECT, ARRAY):
-                pieces += ("".join((*shown, begun)), (own, at + place))
+                pieces += ("".join((*shown, prefix)), (own, at + place))
                 shown = []
             else:
-                shown.append(begun + self._scalar(own, at + place))
+                shown.append(prefix + self._scalar(own, at + place))
         return ["".join((*shown, end)), *reversed(pieces)]
 
     def _names(self, at: int, count: int) -> Iterable[str]:
-        """What stands before each value of an object; its names are one behind the other."""
+        """Return the text that precedes each value of an object: a separator and the quoted key."""
         places = self._take(at + 8, 6 * count)
         (first,), (last, size) = _COUNT.unpack_from(places), _NAME.unpack(places[-6:])
         text = self._take(at + first, last + size - first)
@@ -174,35 +182,35 @@ class _Document:
         if kind == _OPAQUE:
             encoded = base64.b64encode(self._text(at + 1)).decode()
             return f'"base64:type{self._data[at]}:{encoded}"'
-        raise CorruptionError(f"a JSON document has a value of the unknown kind {kind}")
+        raise CorruptionError(f"a JSON document has a value of the unknown type {kind}")
 
     def _text(self, at: int) -> bytes:
-        """The bytes behind their length."""
+        """Return the length-prefixed bytes at offset `at`."""
         size = self._data[at]
-        if size < 0x80:  # as most are
+        if size < 0x80:  # the common case: a one-byte length
             return self._take(at + 1, size)
         return self._take(*reversed(decode_uvarint(self._data, at)))
 
     def _take(self, at: int, size: int) -> bytes:
         self._left -= size
         if self._left < 0 or at + size > len(self._data):
-            raise CorruptionError("a JSON document is cut short")
+            raise CorruptionError("a JSON document is truncated")
         return self._data[at : at + size]
 
 
 @lru_cache(_KNOWN_NAMES)
 def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
-    """The documents of a column have much the same names."""
+    """Format an object's keys; cached, because the documents in a column mostly share keys."""
     named, first = [], int.from_bytes(places[:4], "little")
     for begin, size in _NAME.iter_unpack(places):
         if begin < first or begin - first + size > len(text):
-            raise CorruptionError("a JSON document has its names elsewhere")
+            raise CorruptionError("a JSON document has an invalid key offset")
         named.append(f', "{_escaped(text[begin - first :][:size])}": ')
     return ("{" + named[0][2:], *named[1:])
 
 
 def _escaped(text: bytes) -> str:
-    """What is between the quotes."""
+    """Return a string escaped for JSON, without the surrounding quotes."""
     shown = text.decode(errors="surrogateescape")
     if shown.isprintable() and '"' not in shown and "\\" not in shown:
         return shown
@@ -217,7 +225,11 @@ def _escape(found: re.Match[str]) -> str:
 
 
 def _moment(data: bytes, at: int) -> str:
-    """Bits from the highest: year 14, month 4, day 5, hour 5, minute 6, second 6, micros 20, 4."""
+    """Format a DATETIME or TIMESTAMP as a JSON string.
+
+    Bits from the highest: year 14, month 4, day 5, hour 5, minute 6, second 6, microsecond 20, and
+    4 that are ignored.
+    """
     (stored,) = _NATURAL.unpack_from(data, at)
     micros, second, minute = stored >> 4 & 0xFFFFF, stored >> 24 & 63, stored >> 30 & 63
     return f'{_date(data, at)[:-1]} {stored >> 36 & 31:02}:{minute:02}:{second:02}.{micros:06}"'
@@ -245,6 +257,6 @@ _FIXED: dict[int, Callable[[bytes, int], str]] = {
     _TIMESTAMP: _moment,
     _TIME: _time,
 }
-"""What all values of a kind take the same room for."""
+"""The formatters for the types that have a fixed size."""
 
 _FIXED_FOR_LOADING = _FIXED | {REAL: _real_with_point}

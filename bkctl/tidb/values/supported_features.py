@@ -92,15 +92,15 @@ def read_known_model(document: Document) -> Table:
     """Read a TableInfo; raise UnsupportedTableError if it is invalid or has an unknown feature."""
     if unknown := list(dict.fromkeys(_find_unknown(document, _TABLE, ""))):
         raise UnsupportedTableError(
-            f"its metadata has {', '.join(unknown)}, which this version of bkctl does not know; "
-            f"{_REMEDY}"
+            f"the table's metadata has {', '.join(unknown)}, which this version of bkctl does not "
+            f"know; {_REMEDY}"
         )
     try:
         table = read_model(document, "")
     except CorruptionError as e:
         raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
     if problem := _find_inconsistency(table):
-        raise UnsupportedTableError(f"its metadata is inconsistent: {problem}; {_REMEDY}")
+        raise UnsupportedTableError(f"the table's metadata is inconsistent: {problem}; {_REMEDY}")
     if broken := _find_broken_indexes(table):
         return replace(table, index_info=[each for each in table.indexes if each not in broken])
     return table
@@ -117,12 +117,14 @@ def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], D
             raise CorruptionError(info.problem)
         document = read_document(info)
     except CorruptionError as e:
-        raise UnsupportedTableError(f"its metadata cannot be read: {e}; {_REMEDY}") from None
+        raise UnsupportedTableError(
+            f"the table's metadata cannot be read: {e}; {_REMEDY}"
+        ) from None
     table = read_known_model(document)
     try:
         create_statement(table.without_columnar_indexes(), "")
     except UsageError as e:
-        raise UnsupportedTableError(f"it {e}; {_REMEDY}") from None
+        raise UnsupportedTableError(f"{e}; {_REMEDY}") from None
     try:
         for column in with_read_time(table, 0).columns:
             if not column.is_virtual:
@@ -137,10 +139,10 @@ def describe_omissions(document: Document) -> Iterator[str]:
     for index in _find_broken_indexes(read_model(document, "")):
         yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
     if _is_set(document.get("affinity")):
-        yield "the AFFINITY option is not set"
+        yield "the AFFINITY option is not set on the re-created table"
     indexes = document.get("index_info")
     if isinstance(indexes, list) and any(each.get("region_split_policy") for each in indexes):
-        yield "the Region split policies of its indexes are not set"
+        yield "the Region split policies of the indexes are not set on the re-created table"
 
 
 def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) -> Iterator[str]:

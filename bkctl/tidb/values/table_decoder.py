@@ -1,8 +1,8 @@
-"""Rows of one table, column by column, whatever holds a column's value.
+"""Reads the rows of a table column by column, from wherever each column's value is stored.
 
-in the row           the value
-in the key alone     a column of a clustered primary key
-in neither           the row is older than the column: the default that it was added with
+in the row value     the usual case
+only in the key      a column of a clustered primary key
+in neither           the row is older than the column, and has the default it was added with
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class ColumnCells(Struct, frozen=True):
-    """The values of a column, as `values` reads them; empty where they are NULL."""
+    """A column's values in the encoding of row format 2; a value is empty where it is NULL."""
 
     values: ByteStrings
     is_null: Mask
 
 
 def data_columns(table: Table) -> list[Column]:
-    """The columns that a table's rows can be written with: those that are not computed."""
+    """Return the columns that an INSERT can set: all except hidden and generated columns."""
     return [each for each in table.columns if not each.hidden and not each.generated_expr_string]
 
 
 class TableRows:
-    """Some rows: `handles` are the ends of their keys, `rows` their values.
+    """A batch of a table's rows: `handles` are the suffixes of their keys, `rows` their values.
 
-    Raises DamagedRowError for what is no row of the table.
+    Raises DamagedRowError for a row that does not match the table's definition.
     """
 
     def __init__(self, table: Table, handles: ByteStrings, rows: ByteStrings) -> None:
@@ -46,7 +46,7 @@ class TableRows:
         return len(self._rows)
 
     def cells(self, column: Column) -> ColumnCells:
-        """One of the table's columns."""
+        """Return a column's values, taking those not in the row from the key or the default."""
         cells = self._rows.cells(column.id)
         if not cells.is_missing.any():
             return ColumnCells(cells.values, cells.is_null)
@@ -63,7 +63,7 @@ class TableRows:
 def shown_rows(
     table: Table, handles: ByteStrings, rows: ByteStrings
 ) -> Iterator[dict[str, bytes | None]]:
-    """Each row by its columns' names, with the texts that SQL gives; None is NULL."""
+    """Yield each row as a mapping from column name to the value as SQL shows it; None is NULL."""
     found = TableRows(table, handles, rows)
     columns: dict[str, list[bytes | None]] = {}
     for column in data_columns(table):
@@ -80,7 +80,7 @@ def shown_rows(
 
 
 def _chosen(is_first: Mask, first: ByteStrings, second: ByteStrings) -> ByteStrings:
-    """The strings of the one where the mask is set, else of the other."""
+    """Select each string from `first` where `is_first` is set, and from `second` elsewhere."""
     if is_first.all():
         return first
     data = np.concatenate((second.data, first.data, np.zeros(SLACK, np.uint8)))
