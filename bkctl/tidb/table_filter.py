@@ -94,7 +94,7 @@ def _parse(text: str, where: str) -> list[_Rule]:
         raise UsageError(f"{where}: a dot is missing between database and table; write db.table")
     table, rest = _pattern(rest[1:], where)
     if rest:
-        raise UsageError(f"{where}: unexpected {rest!a} after the table name")
+        raise UsageError(f"{where}: {rest!a} is left over after the table name")
     return [_Rule(database, table, takes)]
 
 

@@ -30,4 +30,4 @@ def test_they_have_what_a_folder_has(
     wanted = {name: rows for name, rows in shop.tables(shop.second).items() if name[0] == "shop"}
     assert tables_in(tmp_path / "out") == wanted
     again = bkctl("export", "--to", url, *at, *QUIET)
-    assert (again.code, "holds a whole export already" in again.stderr) == (2, True)
+    assert (again.code, "already holds a complete export" in again.stderr) == (2, True)

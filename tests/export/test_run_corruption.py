@@ -40,7 +40,7 @@ def hurt(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_damaged_row_is_named(hurt: Path, tmp_path: Path, kind: str) -> None:
     outcome = export(tmp_path / "out", "--db", hurt, "--format", kind, code=3)
     assert "row shop.orders_r-9: " in outcome.stderr
-    assert "; --skip-damaged leaves it out" in outcome.stderr
+    assert "; pass --skip-damaged to skip corrupt rows" in outcome.stderr
     done = export(tmp_path / "rest", "--db", hurt, "--format", kind, "--skip-damaged", code=8)
     rows = tables_in(tmp_path / "rest")["shop", "orders"]
     assert {row[0] for row in rows} == {b"%d" % each for each in range(40) if each != 7}

@@ -76,7 +76,7 @@ def test_what_only_a_minority_has_is_taken_if_that_is_allowed(
 def test_raw_pairs_are_those_that_live(tmp_path: Path) -> None:
     (store,) = unpack("raw-V2", tmp_path / "stores")
     refused = export(tmp_path / "out", "--db", store, code=2)
-    assert "has no transactions, but raw pairs; add --raw" in refused.stderr
+    assert "has only RawKV data and no transactional data; add --raw" in refused.stderr
     export(tmp_path / "out", "--db", store, "--raw", *AS_STORED)
     assert pairs_in(tmp_path / "out") == raw_pairs("raw-V2")
 

@@ -67,7 +67,8 @@ def test_interrupted_it_says_how_to_go_on(
     assert "not whole; --resume goes on with what is finished" in outcome.stdout
     assert "bkctl: interrupted; --resume goes on with what is finished\n" in outcome.stderr
     assert (
-        "holds an unfinished export; --resume goes on with it" in export(out, *args, code=2).stderr
+        "holds an unfinished export; pass --resume to continue it"
+        in export(out, *args, code=2).stderr
     )
     export(out, "--resume", *args)
     assert (out / "metadata").exists()
@@ -76,10 +77,13 @@ def test_interrupted_it_says_how_to_go_on(
 @pytest.mark.parametrize(
     ("other", "told"),
     [
-        (("--format", "parquet"), "was begun with --format csv, now it is parquet"),
-        (("--file-size", "1MiB"), "was begun with --file-size 1024, now it is 1048576"),
-        (("--filter", "shop.*"), "was begun with --filter none, now it is shop.*"),
-        (("--at", "460000000000003440"), "was begun with the backups full, incr, now it is full"),
+        (("--format", "parquet"), "started with --format csv, but this run has parquet"),
+        (("--file-size", "1MiB"), "started with --file-size 1024, but this run has 1048576"),
+        (("--filter", "shop.*"), "started with --filter none, but this run has shop.*"),
+        (
+            ("--at", "460000000000003440"),
+            "started with the backups full, incr, but this run has full",
+        ),
     ],
 )
 def test_it_goes_on_as_it_was_begun(
@@ -87,7 +91,7 @@ def test_it_goes_on_as_it_was_begun(
 ) -> None:
     before = sorted(begun.rglob("*"))
     outcome = export(begun, "--storage", chain, *SMALL, *other, "--resume", code=2)
-    assert f"{told}; give the same, or another --to" in outcome.stderr
+    assert f"{told}. Use the original settings, or specify another directory" in outcome.stderr
     assert sorted(begun.rglob("*")) == before
 
 
@@ -108,7 +112,7 @@ def test_a_backup_that_was_taken_anew_is_another_one(
     shutil.rmtree(repository / "incr")
     backup(shop.path, repository, name="incr", start_ts=shop.first, end_ts=shop.second)
     outcome = export(begun, "--storage", repository, *SMALL, "--resume", code=2)
-    assert "was begun with backupmeta of SHA-256" in outcome.stderr
+    assert "started with backupmeta of SHA-256" in outcome.stderr
 
 
 def test_of_two_runs_one_has_it(chain: Path, begun: Path) -> None:

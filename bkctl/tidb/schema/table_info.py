@@ -322,7 +322,9 @@ def read_model(document: Document, shown: str) -> Table:
         table = msgspec.convert(document, Table)
     except msgspec.ValidationError as e:
         subject = f"table {shown}: " if shown else ""
-        raise CorruptionError(f"{subject}its metadata is not a valid TableInfo ({e})") from None
+        raise CorruptionError(
+            f"{subject}the table's metadata is not a valid TableInfo ({e})"
+        ) from None
     if table.sequence is not None:
         return table
     column = table.auto_increment_column

@@ -54,7 +54,7 @@ def test_it_may_be_written_in_any_way(
 def test_what_is_there_stays(shop: Shop, chain: Path, tmp_path: Path) -> None:
     (tmp_path / "own.txt").write_text("mine")
     told = refused(tmp_path, "--storage", chain)
-    assert "is not empty (own.txt); give another --to" in told
+    assert "is not empty (own.txt); specify a new or empty directory with --to" in told
     assert os.listdir(tmp_path) == ["own.txt"]
 
 
@@ -63,7 +63,7 @@ def test_a_whole_export_is_not_touched(chain: Path, tmp_path: Path) -> None:
     before = {path: path.read_bytes() for path in (tmp_path / "out").iterdir()}
     for more in ((), ("--resume",)):
         told = refused(tmp_path / "out", "--storage", chain, *more)
-        assert "holds a whole export already" in told
+        assert "already holds a complete export" in told
     assert {path: path.read_bytes() for path in (tmp_path / "out").iterdir()} == before
 
 
@@ -72,10 +72,10 @@ def test_stores_and_backups_are_only_read(shop: Shop, chain: Path, tmp_path: Pat
     shutil.copytree(chain, repository)
     for place in ("full", "full/deeper", "beside"):
         told = refused(repository / place, "--storage", repository)
-        assert "lies among the backups of --storage" in told
+        assert "cannot export among the backups of --storage" in told
     store = tmp_path / "store"
     shutil.copytree(shop.path, store)
-    assert "lies in the store" in refused(store / "out", "--db", store)
+    assert "cannot export into the store" in refused(store / "out", "--db", store)
     assert sorted(os.listdir(store)) == sorted(os.listdir(shop.path))
     assert sorted(os.listdir(repository)) == sorted(os.listdir(chain))
     export(repository / "exports" / "monday", "--storage", repository, *FEW)
@@ -94,8 +94,8 @@ def test_a_backup_is_no_unfinished_export(shop: Shop, chain: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("to", "told"),
     [
-        ("s3://bucket/", "--to s3://bucket: name a folder in it, like s3://bucket/export"),
-        ("/", "--to /: name a folder in it"),
+        ("s3://bucket/", "root of a bucket; specify a prefix such as s3://bucket/export"),
+        ("/", "--to /: cannot export into the root directory"),
         ("", "the storage URL is empty"),
     ],
 )

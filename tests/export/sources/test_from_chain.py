@@ -66,9 +66,9 @@ def test_what_a_backup_lacks_of_which_table_is_said(shop: Shop, tmp_path: Path) 
     at = "--storage", tmp_path / "r"
     refused = export(tmp_path / "out", *at, code=2)
     assert "table shop.orders: keys [" in refused.stderr
-    assert "(and 5 more); --filter chooses tables, --allow-gaps exports" in refused.stderr
+    assert "(and 5 more); select other tables with --filter, or pass --allow-gaps" in refused.stderr
     done = export(tmp_path / "out", *at, "--allow-gaps")
-    assert "warning: table shop.came: nothing of it is in part\n" in done.stderr
+    assert "warning: table shop.came: none of its rows are in backup part\n" in done.stderr
     rows = [row for row in shop.tables(shop.second)["shop", "orders"] if int(row[0] or 0) < 100]
     found = tables_in(tmp_path / "out")
     assert found["shop", "orders"] == rows

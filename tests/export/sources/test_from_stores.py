@@ -60,8 +60,8 @@ def test_versions_that_may_be_collected_are_not_exported(tmp_path: Path) -> None
         tidb.put(row_key(20, number(9)), point)
         store.set_regions(REGIONS)
     refused = export(tmp_path / "out", "--db", tmp_path / "store", "--at", before, code=2)
-    assert "garbage collection came as far as 2026-01-01T00:00:00.999Z" in refused.stderr
-    assert "give a later --at, or export a backup of then" in refused.stderr
+    assert "the GC safe point is 2026-01-01T00:00:00.999Z" in refused.stderr
+    assert "Specify a later --at, or export a backup from that time" in refused.stderr
 
 
 def test_transactions_of_a_running_store_are_left_to_it(
@@ -99,7 +99,7 @@ def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
         store.must_commit(b"k", ahead, ahead + 1)
         store.set_regions(REGIONS)
     outcome = export(tmp_path / "out", "--db", tmp_path / "store", code=1)
-    assert f"export it to another --to with --at {ahead + 1}" in outcome.stderr
+    assert f"Export again to another --to with --at {ahead + 1}" in outcome.stderr
     assert not (tmp_path / "out" / "metadata").exists()
     export(tmp_path / "all", "--db", tmp_path / "store", "--at", ahead + 1)
     assert len(tables_in(tmp_path / "all")[PAIRS]) == 1
@@ -113,7 +113,7 @@ def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
         (("--db", "a", "--crypter.method", "aes128-ctr"), "--crypter.method says nothing of"),
         (("--storage", "a", "--raw"), "--raw says nothing of backups (--storage)"),
         (("--storage", "a", "x", "--at", "5"), "NAME and --at exclude each other"),
-        (("--storage", "a", "--time-zone", "Nowhere"), "--time-zone 'Nowhere': no such zone"),
+        (("--storage", "a", "--time-zone", "Nowhere"), "--time-zone 'Nowhere': unknown time zone"),
         (("--storage", "a", "--compression", "snappy"), "--compression snappy is for parquet"),
     ],
 )

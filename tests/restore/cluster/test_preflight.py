@@ -53,7 +53,7 @@ def test_raw_pairs_go_where_they_are_read_alike(
                 continue
             refused = restore(archives[version], cluster, tmp_path, "--into-nonempty")
             assert (refused.code, refused.stdout) == (2, "")
-            told = f"keys of API {API_NAMES[version]}, and the cluster is one of API "
+            told = f"the backup uses API {API_NAMES[version]}, but the cluster uses API "
             assert told + API_NAMES[cluster_version] in refused.stderr
         assert not list((tmp_path / "import-1").iterdir())
         done = restore(archives[cluster_version], cluster, tmp_path, "--verify")

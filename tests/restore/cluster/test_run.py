@@ -59,7 +59,7 @@ def test_what_would_hide_the_data_is_refused(archive: Archive, tmp_path: Path) -
         cluster.commit(key, END_TS + 1, END_TS + 2, b"newer")
         refused = restore(archive, cluster, tmp_path)
         assert (refused.code, refused.stdout) == (2, "")
-        assert f"holds key {key.hex().upper()} already" in refused.stderr
+        assert f"already contains key {key.hex().upper()}" in refused.stderr
         allowed = restore(archive, cluster, tmp_path, "--into-nonempty")
         assert allowed.code == 0, allowed.stderr
         assert cluster.contents() == archive.contents[1] | {key: b"newer"}
@@ -73,7 +73,7 @@ def test_traces_of_deleted_keys_are_refused(archive: Archive, tmp_path: Path) ->
         assert cluster.contents() == {}
         refused = restore(archive, cluster, tmp_path)
         assert refused.code == 2
-        assert "deleted since" in refused.stderr
+        assert "still has MVCC versions of deleted key" in refused.stderr
 
 
 def test_a_cluster_whose_clock_is_behind_is_refused(archive: Archive, tmp_path: Path) -> None:

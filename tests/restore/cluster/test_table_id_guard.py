@@ -63,8 +63,8 @@ def test_nothing_comes_into_a_cluster_in_which_another_tidb_has_started(
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        (("all", "--filter", "test.one"), "restore the whole backup, or its keys from 6D to 6E"),
-        (("rows",), "with --tidb HOST:PORT"),
+        (("all", "--filter", "test.one"), "or first restore the schemas with --start-key 6D"),
+        (("rows",), "use --tidb HOST:PORT"),
     ],
 )
 def test_rows_do_not_come_without_schemas(
@@ -73,7 +73,7 @@ def test_rows_do_not_come_without_schemas(
     with Cluster(tmp_path, stores=1) as cluster:
         refused = restore(tables, cluster, tmp_path, *options, "--into-nonempty")
         assert refused.code == 2
-        assert "whatever tables get their ids next" in refused.stderr
+        assert "future tables that are assigned the same IDs" in refused.stderr
         assert advice in refused.stderr
         assert cluster.contents() == {}
 
@@ -99,7 +99,7 @@ def test_a_tidb_that_starts_meanwhile_is_told(tables: Archive, tmp_path: Path) -
         with PdClient(cluster.pd_address) as pd:
             ids.check(pd, layout)
             cluster.commit(value_key(b"NextGlobalID"), cluster.now(), cluster.now(), b"1")
-            with pytest.raises(ClusterError, match="while data was restored"):
+            with pytest.raises(ClusterError, match="changed during the restore"):
                 ids.check_again(pd, layout)
 
 

@@ -353,7 +353,7 @@ def test_a_target_in_the_repository_is_refused(sample_store: SampleStore, tmp_pa
     sample_backup(sample_store, tmp_path / "repo")
     (tmp_path / "link").symlink_to(tmp_path / "repo")
     for target in (tmp_path / "repo" / "db", tmp_path / "link" / "db"):
-        with pytest.raises(UsageError, match="in the repository"):
+        with pytest.raises(UsageError, match="inside the backup repository"):
             restored(tmp_path / "repo", target)
 
 
@@ -366,7 +366,7 @@ def test_a_target_that_is_filled_meanwhile_is_left_alone(
         (tmp_path / "db").mkdir(exist_ok=True)
         (tmp_path / "db" / "mine").touch()
 
-    with pytest.raises(StorageError, match="filled meanwhile"):
+    with pytest.raises(StorageError, match="wrote to the target directory during the restore"):
         restore(RestoreRequest(parse_storage(str(tmp_path / "repo")), tmp_path / "db"), fill)
     assert [path.name for path in (tmp_path / "db").iterdir()] == ["mine"]
     assert not list(tmp_path.glob("*bkctl-tmp*"))

@@ -160,7 +160,7 @@ def test_no_byte_is_fetched_twice_after_a_failure(
         with pytest.raises(StorageError, match="went away"):
             restore(request, notify=messages.append)
         assert not (tmp_path / "db").exists()
-    assert "goes on from there" in messages[-1]
+    assert "will reuse them" in messages[-1]
     reads.most = 1 << 60
     result = restore(request)
     # All but the few bytes by which a key is tried first.

@@ -75,10 +75,10 @@ def cut_record(target: Path) -> None:
         (put, "was changed since it was restored"),
         (lambda target: (target / "notes").touch(), "'notes' is new"),
         (lambda target: min(target.glob("*.sst")).unlink(), "sst is missing"),
-        (lambda target: (target / "CURRENT").write_text("MANIFEST-000006\n"), "other content"),
-        (lambda target: (target / RECORD_NAME).unlink(), "no directory that bkctl restore made"),
-        (lambda target: (target / RECORD_NAME).write_bytes(b"[]\n"), "is damaged"),
-        (cut_record, "is damaged"),
+        (lambda target: (target / "CURRENT").write_text("MANIFEST-000006\n"), "different contents"),
+        (lambda target: (target / RECORD_NAME).unlink(), "was not created by bkctl restore"),
+        (lambda target: (target / RECORD_NAME).write_bytes(b"[]\n"), "is corrupt"),
+        (cut_record, "is corrupt"),
     ],
 )
 def test_a_directory_that_was_changed_is_refused(
@@ -94,8 +94,11 @@ def test_a_directory_that_was_changed_is_refused(
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"name": "other"}, "holds backup a, which is of other data than other"),
-        ({"start_key": b"t"}, "other keys"),
+        (
+            {"name": "other"},
+            "holds backup a, which is from a different cluster, store or mode than other",
+        ),
+        ({"start_key": b"t"}, "different key range"),
     ],
 )
 def test_a_directory_that_holds_something_else_is_refused(

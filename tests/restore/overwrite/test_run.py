@@ -151,7 +151,7 @@ def test_many_keys_need_their_writers_to_rest(
     monkeypatch.setattr(as_new._Part, "free_of_locks", then_others_come)
     refused = put_back(cluster)
     assert refused.code == 2
-    assert "writers must rest meanwhile" in refused.stderr
+    assert "Stop writes to the restored keys" in refused.stderr
     assert cluster.contents(ignored=[locks[0].start_ts]) == before
 
 
@@ -169,7 +169,7 @@ def test_writers_that_do_not_rest_are_told(
     monkeypatch.setattr(as_new._OverwriteRun, "_load", load_among_others)
     done = put_back(cluster)
     assert done.code == 1
-    assert "1 keys are not as in the backup, as others wrote to them meanwhile" in done.stderr
+    assert "1 keys still differ from the backup because other clients wrote to them" in done.stderr
     monkeypatch.setattr(as_new._OverwriteRun, "_load", load)
     assert put_back(cluster).code == 0
     assert len(cluster.contents()) == 30
@@ -222,4 +222,4 @@ def test_a_backup_of_another_cluster_is_told_of(
     monkeypatch.setattr(PdClient, "cluster_id", 77)
     done = put_back(cluster, "--dry-run")
     assert done.code == 0
-    assert re.search(r"the backup is of cluster \d+, not 77", done.stderr)
+    assert re.search(r"taken from cluster \d+, but is being restored into cluster 77", done.stderr)

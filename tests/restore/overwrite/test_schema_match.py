@@ -104,7 +104,7 @@ def test_tables_that_the_backup_left_out_stay_as_they_are(
     assert cluster.contents() == emptied | _of(night[1]["orders"], before)
     refused = put_back(cluster, "orders", "--filter", "test.plain")
     assert refused.code == 2
-    assert "the backup tells of no table" in refused.stderr
+    assert "the backup has no table that matches" in refused.stderr
 
 
 def _added(info: Json) -> None:
@@ -133,9 +133,9 @@ def _reindexed(info: Json) -> None:
     [
         (_added, "column note was added"),
         (_narrowed, "column v was changed"),
-        (_indexing, "it is being changed by ALTER TABLE right now"),
+        (_indexing, "an ALTER TABLE is running on the table right now"),
         (_reindexed, "index iv was added"),
-        (_cached, "first ALTER TABLE test.orders NOCACHE"),
+        (_cached, "first run ALTER TABLE test.orders NOCACHE"),
     ],
 )
 def test_a_table_that_was_altered_is_refused(
@@ -170,7 +170,7 @@ def test_a_table_that_is_altered_meanwhile_is_left_as_it_is(
     monkeypatch.setattr(Transaction, "prewrite", prewrite_then_alter)
     done = put_back(cluster, "--filter", "test.orders")
     assert done.code == 1
-    assert "orders was changed meanwhile: column note was added" in done.stderr
+    assert "orders was changed during the restore: column note was added" in done.stderr
     assert (cluster.locks(), _of(info, cluster.contents())) == ({}, {})
 
 
@@ -182,7 +182,7 @@ def test_a_table_that_was_truncated_or_dropped_is_refused(cluster: Cluster, nigh
     assert "table test.orders was dropped since the backup" in refused.stderr
     again = info | {"id": 901}
     write(cluster, {meta_key(b"DB:2", b"Table:901"): json.dumps(again).encode()})
-    assert "was truncated, or dropped and made again" in put_back(cluster).stderr
+    assert "was truncated, or dropped and re-created" in put_back(cluster).stderr
 
 
 def test_keys_that_cut_a_table_are_refused_where_it_has_indexes(
@@ -196,7 +196,7 @@ def test_keys_that_cut_a_table_are_refused_where_it_has_indexes(
 
     refused = put_back(cluster, *window("orders"))
     assert refused.code == 2
-    assert "give --filter 'test.orders' instead" in refused.stderr
+    assert "Use --filter 'test.orders' instead" in refused.stderr
     assert put_back(cluster, *window("plain")).code == 0
 
 

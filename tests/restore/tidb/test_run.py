@@ -155,7 +155,7 @@ def test_a_damaged_backup_is_named_and_its_table_gets_no_name(made: Made, tmp_pa
         failed = restore(Made(copied, made.models), cluster, sql, "--filter", "shop.orders")
         assert failed.code == 5
         assert damaged.name in failed.stderr
-        assert "is not whole, and stays; remove it with: DROP TABLE" in failed.stderr
+        assert "objects in the cluster; remove them with: DROP TABLE" in failed.stderr
         assert ("shop", "orders") not in tidb.tables
 
 
@@ -217,7 +217,7 @@ def test_a_table_that_is_created_otherwise_is_refused_and_dropped(
 def test_what_cannot_be_asked_for(made: Made, tmp_path: Path) -> None:
     with in_use(made, tmp_path) as (cluster, _, sql):
         for options, why in (
-            (("--filter", "mysql.*"), "is one of TiDB's own"),
+            (("--filter", "mysql.*"), "is a TiDB system table"),
             (("--filter", "shop.none"), "no table fits"),
             (("--rename", "shop.none=a.b"), "no such table"),
             (("--start-key", "74"), "whole tables: leave out --start-key"),
@@ -248,7 +248,7 @@ def test_a_user_who_may_not_check_tables_is_refused_first(made: Made, tmp_path: 
         tidb.is_user_super = False
         refused = restore(made, cluster, sql)
         assert refused.code == 2
-        assert "ADMIN CHECK TABLE needs the privilege SUPER" in refused.stderr
+        assert "ADMIN CHECK TABLE, which requires the SUPER privilege" in refused.stderr
         assert not any(each.startswith("CREATE") for each in sql.statements)
 
 
@@ -264,6 +264,6 @@ def test_a_failure_says_what_stands_there(made: Made, tmp_path: Path) -> None:
         failed = restore(made, cluster, sql, "--filter", "shop.by_id")
         assert failed.code == 1, failed.stdout + failed.stderr
         assert (
-            "is not whole, and stays; remove it with: DROP TABLE `shop`.`by_id_rest"
+            "objects in the cluster; remove them with: DROP TABLE `shop`.`by_id_rest"
             in failed.stderr
         )

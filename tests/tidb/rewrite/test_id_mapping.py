@@ -25,7 +25,7 @@ def test_a_primary_key_is_compared_by_its_index_and_not_by_column_flags() -> Non
         return read_model(table_info(7, "t", cols=cols, index_info=[key], pk_is_handle=False), "t")
 
     assert list(differences(keyed(1, 1), keyed(3, 1))) == []
-    assert list(differences(keyed(1, 1), keyed(1, 0))) == ["its primary key has other columns"]
+    assert list(differences(keyed(1, 1), keyed(1, 0))) == ["the primary key has different columns"]
 
 
 @pytest.mark.parametrize(

@@ -30,11 +30,11 @@ def test_renames_must_fit_and_leave_names_apart() -> None:
     for rules, why in (
         (["shop=old"], "several tables would be called old.a"),
         (["shop.c=x.c"], "shop.c: no such table"),
-        (["other=x"], "other: no table of it"),
+        (["other=x"], "other: no table of this database"),
     ):
         with pytest.raises(UsageError, match=why):
             Renames.parse(rules).check_used(tables)
-    with pytest.raises(UsageError, match="another new name"):
+    with pytest.raises(UsageError, match="already renames"):
         Renames.parse(["a=b", "A=c"])
 
 

@@ -235,7 +235,7 @@ def test_foreign_keys_and_databases() -> None:
 
 def test_what_cannot_be_written_is_told() -> None:
     columnar = index(1, "x") | {"vector_index": {"dimension": 3, "distance_metric": "L2"}}
-    with pytest.raises(UsageError, match="only TiFlash knows"):
+    with pytest.raises(UsageError, match="only TiFlash supports"):
         created(index_info=[columnar])
     with pytest.raises(UsageError, match="type 200"):
         created(cols=[column(1, "id", kind=200)], pk_is_handle=False)

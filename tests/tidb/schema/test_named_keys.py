@@ -89,13 +89,13 @@ def test_what_is_shown_is_read_back(raw_key: bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("shop.other_r7", "no key of a table"),
-        ("shop.orders7", "no key of a table"),
-        ("shop.orders_rx", "no key of a table"),
-        ("shop.orders:none", "no key of a table"),
+        ("shop.other_r7", "not a key of any known table"),
+        ("shop.orders7", "not a key of any known table"),
+        ("shop.orders_rx", "not a key of any known table"),
+        ("shop.orders:none", "not a key of any known table"),
         ("shop.parts_r3", "in partitions; take one of them, 'shop.parts/P0_r3'"),
-        ("shop.words_r7", "clustered and no whole number"),
-        ("shop.words_rkey", "clustered and no whole number"),
+        ("shop.words_r7", "clustered and not an integer"),
+        ("shop.words_rkey", "clustered and not an integer"),
     ],
 )
 def test_what_is_no_key_is_told_with_its_cause(text: str, words: str) -> None:

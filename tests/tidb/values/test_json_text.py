@@ -23,7 +23,7 @@ def test_a_document_that_has_itself_in_it_ends() -> None:
     itself = struct.pack("<BI", ARRAY, 0)
     for count in (1, 2, 1000):
         stored = bytes([ARRAY]) + struct.pack("<II", count, 8 + 5 * count) + itself * count
-        with pytest.raises(CorruptionError, match="JSON document is cut short"):
+        with pytest.raises(CorruptionError, match="JSON document is truncated"):
             json_text(stored)
 
 
@@ -31,7 +31,7 @@ def test_one_text_is_not_in_many_places() -> None:
     stored = stored_json(["x" * 1000, "y"] * 50)
     (first,) = struct.unpack_from("<I", stored, 10)
     again = b"".join(struct.pack("<BI", 12, first) for _ in range(100))
-    with pytest.raises(CorruptionError, match="JSON document is cut short"):
+    with pytest.raises(CorruptionError, match="JSON document is truncated"):
         json_text(stored[:9] + again + stored[509:])
 
 

@@ -158,7 +158,7 @@ def test_exported_definitions_keep_their_meaning(made: Backup, tmp_path: Path) -
 def test_scan_shows_an_unknown_table_as_it_is_stored(made: Backup) -> None:
     done = bkctl("scan", "--storage", made.repository, "--start-key", "74", "--end-key", "75")
     assert done.code == 0, done.stderr
-    assert "is shown as it is stored: table shop.newer: its metadata has" in done.stderr
+    assert "is shown as it is stored: table shop.newer: the table's metadata has" in done.stderr
     assert BACKUP_DAY in done.stdout
 
 
@@ -196,7 +196,7 @@ def test_a_table_that_fails_its_check_does_not_stop_the_others(
         assert f"its next AUTO_INCREMENT value would be 1 instead of {HIGH + 1}" in done.stdout
         high, plain = sorted(name for _, name in into.tidb.tables)
         assert (high.startswith("high_restoring_"), plain) == (True, "plain")
-        assert done.stderr.endswith(f"remove it with: DROP TABLE `shop`.`{high}`\n")
+        assert done.stderr.endswith(f"remove them with: DROP TABLE `shop`.`{high}`\n")
 
 
 @pytest.mark.parametrize(
