@@ -1,1 +1,1 @@
-"""Takes backups: the seed's story, range by range."""
+"""Back up TiKV stores: plan the key ranges, scan them in workers, and finalize the backup."""

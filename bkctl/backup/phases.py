@@ -1,4 +1,6 @@
-"""Runs a plan on the workers, what was finished before left out, and once more where locks were."""
+"""Run the unfinished ranges of a plan on the workers, and retry those blocked
+by transaction locks.
+"""
 
 from __future__ import annotations
 
@@ -51,22 +53,23 @@ def run_plan(
     context: RunContext,
     specify: Callable[[BackupTask], BackupTask] = lambda task: task,
 ) -> RunResult:
-    """Back up what is left of the plan; errors of single ranges are in the result.
+    """Back up the ranges that earlier runs did not finish, and return their files and failures.
 
-    `specify` may make more of the task that workers are given. The workers end with it.
+    `specify` can modify the task before it is sent to the workers. The workers are dismissed
+    afterwards.
     """
     request, scope = job.request, job.scope
     job.stores.rest()
     with staging_folder(job.storage, job.staging_name, request.source.work_dir) as staging:
-        task = specify(_task(job, read, staging))
+        task = specify(_build_task(job, read, staging))
         left = left_of(read.ranges, claimed.spans(scope.has_plain_keys))
-        ranges = _balanced(left, read, job, context)
+        ranges = _balance_ranges(left, read, job, context)
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
             task = replace(task, hidden=hide(lost, scope, job.stores.first))
-        task = _decide(job, task, ranges, job.stores, context, lost)
-        result = _run(job, task, ranges, context, _sizes_in(read))
-        result = _pass_locks(result, job, _Again(job, task, context, lost), context)
+        task = _prepare_lock_resolution(job, task, ranges, job.stores, context, lost)
+        result = _run(job, task, ranges, context, _make_size_estimator(read))
+        result = _retry_locked_ranges(result, job, _RangeRetry(job, task, context, lost), context)
         if request.source.salvages and job.name.endswith(SUFFIX):
             again = partial(_run, job, task, context=context)
             result = give_up(result, again, with_locked=request.resolve_locks)
@@ -75,11 +78,15 @@ def run_plan(
     return result
 
 
-def _pass_locks(result: RunResult, job: Job, again: Again, context: RunContext) -> RunResult:
-    """Go on with what failed on locks: have the cluster end them, and wait, as far as asked for."""
+def _retry_locked_ranges(
+    result: RunResult, job: Job, again: Again, context: RunContext
+) -> RunResult:
+    """Retry locked ranges as `--resolve-locks` and `--wait-locks` allow; return
+    the merged result.
+    """
     request, ident = job.request, job.stores.ident
     if job.is_part:
-        return result  # it is taken again as a whole
+        return result  # the caller retries the entire per-store backup
 
     def resolved(result: RunResult) -> RunResult:
         if request.cluster is None or not request.resolve_locks:
@@ -104,7 +111,11 @@ def _pass_locks(result: RunResult, job: Job, again: Again, context: RunContext) 
 
 @contextlib.contextmanager
 def staging_folder(storage: Storage, name: str, work_dir: Path | None) -> Iterator[Path]:
-    """Where files are made: beside their destination, or in a folder of our own."""
+    """Yield the directory in which SST files are written before they are saved; remove it on exit.
+
+    This is the storage's own staging directory if it has one, otherwise a private temporary
+    directory.
+    """
     given = storage.staging_dir(name)
     if given is None:
         with PrivateFolder("bkctl-staging-", work_dir) as folder:
@@ -116,7 +127,7 @@ def staging_folder(storage: Storage, name: str, work_dir: Path | None) -> Iterat
         remove_folder(given)
 
 
-def _task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
+def _build_task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
     request, scope, stores = job.request, job.scope, job.stores
     storage = request.storage
     if request.rate_limit is not None:
@@ -144,7 +155,7 @@ def _task(job: Job, read: ReadPlan, staging: Path) -> BackupTask:
     )
 
 
-def _decide(
+def _prepare_lock_resolution(
     job: Job,
     task: BackupTask,
     ranges: Sequence[BackupRange],
@@ -152,9 +163,10 @@ def _decide(
     context: RunContext,
     lost: Sequence[Span] = (),
 ) -> BackupTask:
-    """The task with all that is needed to decide locks, if they are to be.
+    """Return the task with the key routes needed to resolve transaction locks, if that is enabled.
 
-    Of transactions whose primary is `lost`, nothing can be concluded from its having no record.
+    `lost` key ranges are excluded from the routes: if a primary key is in one, a missing commit
+    record proves nothing about the transaction.
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
@@ -168,23 +180,27 @@ def _decide(
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
-    """Where the keys of all regions count, be they asked for or not.
+    """Return one range per Region, pointing to the store with the Region's selected replica.
 
-    What a minority has counts where it is to: nobody will ever know more of its transactions.
+    Regions outside the requested keys are included, because a primary key can be anywhere. Regions
+    without a quorum are included only with `allow_minority`: no more information about their
+    transactions will ever be available.
     """
-    lacking = {*chosen.refused, *(() if allow_minority else chosen.minority)}
+    excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
     numbers = chosen.numbers
     return [
         BackupRange(region, region.start_key, region.end_key, is_raw=False, view=numbers[region.id])
         for region in chosen.region_map.regions
-        if region.id in numbers and region.id not in lacking
+        if region.id in numbers and region.id not in excluded
     ]
 
 
 def _staging_cipher(job: Job) -> Cipher | None:
-    """What waiting files are encrypted with, for nothing of an encrypted store is plain on a disk.
+    """Return a random cipher for staged files, so that an encrypted store leaves no plaintext on
+    disk.
 
-    None where they are to be stored as they are made, and where they wait is where they are stored.
+    Return None if no store is encrypted, if the backup itself is encrypted, or if files are staged
+    at their destination.
     """
     request = job.request
     is_encrypted = any(source.is_encrypted for source in job.stores.sources)
@@ -220,14 +236,19 @@ def _run(
         context.listener.finished()
 
 
-def _sizes_in(read: ReadPlan) -> Callable[[BackupRange], int]:
-    """What tells about how many bytes a range has in the store that it is read from."""
+def _make_size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
+    """Return a function that estimates the size of a range, in bytes, in the
+    store it is read from.
+    """
     sizes = [Sizes(each.files, each.blobs) for each in read.reads]
     return lambda brange: sizes[brange.view].of(brange)
 
 
-class _Again(Struct, frozen=True):
-    """Backs up ranges once more, from the store as it is then; see `_decide` for what is `lost`."""
+class _RangeRetry(Struct, frozen=True):
+    """A callable that backs up ranges again from a new store snapshot.
+
+    See `_prepare_lock_resolution` for `lost`.
+    """
 
     job: Job
     task: BackupTask
@@ -240,7 +261,7 @@ class _Again(Struct, frozen=True):
             try:
                 refuse_collected(job.request, job.scope, opened.stores)
             except UsageError as e:
-                # It came so far while locks were waited for.
+                # The GC safe point passed the backup timestamp during the wait for locks.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
             found = plan_and_check(
                 opened, wanted_by(job.request, job.scope, job.store_id, cancelled)
@@ -251,41 +272,49 @@ class _Again(Struct, frozen=True):
             views = tuple(each.view for each in read.reads)
             parts = [part for _, own in split for part in own]
             task = replace(self.task, views=views)
-            task = _decide(job, task, parts, opened.stores, self.context, self.lost)
+            task = _prepare_lock_resolution(
+                job, task, parts, opened.stores, self.context, self.lost
+            )
             result = _run(job, task, parts, self.context)
         result.failures += [_failure(brange, read.refused) for brange, own in split if not own]
         return result
 
 
 def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailure:
-    """Why a range is no longer read."""
+    """Return the failure that explains why the new plan no longer includes `brange`."""
     start, end = span_of(brange)
     for why in refused:
-        first, behind = span_of(why.backup_range)
-        if first < end and start < behind:
+        refused_start, refused_end = span_of(why.backup_range)
+        if refused_start < end and start < refused_end:
             return RangeFailure(brange, why.kind, why.message)
-    message = "the region changed while its locks were waited for; try again"
+    message = (
+        "the region changed while bkctl was waiting for its transaction locks; run the backup again"
+    )
     return RangeFailure(brange, EPOCH_NOT_MATCH, message)
 
 
 def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
-    """The same keys as a plan reads them now, by its `ranges`; none where it does not read all."""
+    """Split `brange` along the `ranges` of a newer plan; return [] unless they cover all of it."""
     end = brange.data_end_key
     first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
-    parts, at = [], brange.start_key
-    for own in islice(ranges, max(0, first), None):
-        if own.data_start_key >= end or max(own.start_key, brange.start_key) != at:
+    parts, next_key = [], brange.start_key
+    for planned in islice(ranges, max(0, first), None):
+        if planned.data_start_key >= end or max(planned.start_key, brange.start_key) != next_key:
             break
-        behind = brange.end_key if end <= own.data_end_key else own.end_key
-        parts.append(structs.replace(own, start_key=at, end_key=behind, takes_all=brange.takes_all))
-        at = behind
+        piece_end = brange.end_key if end <= planned.data_end_key else planned.end_key
+        parts.append(
+            structs.replace(
+                planned, start_key=next_key, end_key=piece_end, takes_all=brange.takes_all
+            )
+        )
+        next_key = piece_end
     return parts if parts and span_of(parts[-1])[1] == end else []
 
 
-def _balanced(
+def _balance_ranges(
     ranges: Iterable[BackupRange], read: ReadPlan, job: Job, context: RunContext
 ) -> list[BackupRange]:
-    """The ranges store by store, large ones in parts, small neighbours joined."""
+    """Return the ranges grouped by store, with large ones split and small adjacent ones joined."""
     found: list[BackupRange] = []
     request = job.request
     for view, own in enumerate(by_view(ranges, len(read.reads))):

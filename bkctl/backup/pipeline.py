@@ -1,12 +1,12 @@
-"""Takes one backup from beginning to end.
+"""Run all steps of one backup.
 
-1. open     the store, pinned; the repository, locked
-2. check    the regions; where they changed meanwhile, stores are pinned again
-3. follow   the backup to go on from, which fixes the window and the name
-4. plan     the ranges to read
-5. claim    the name, or take an unfinished backup up again
-6. run      the ranges on the workers
-7. publish  or say why not
+1. open      snapshot the stores and lock the repository
+2. check     validate the Regions; if they have changed, snapshot the stores again
+3. base      select the base backup, which determines the time range and the name
+4. plan      compute the key ranges to read
+5. claim     reserve the backup name, or resume an incomplete backup
+6. run       back up the ranges on the workers
+7. finalize  write backupmeta, or a report of the errors
 """
 
 from __future__ import annotations
@@ -78,11 +78,11 @@ from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
 _CLOCK_IS_BEHIND = (
-    "the store was written to after this machine's now: one of the clocks is wrong, and garbage "
-    "collection may have taken versions as of the end, so the backup counts for nothing complete; "
-    "set the clock, or give --pd or --gc-safe-point"
+    "the store has writes that are later than this machine's current time, so one of the clocks "
+    "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
+    "Correct the clock, or specify --pd or --gc-safe-point"
 )
-_HOLDING = "--pd with --gc-ttl 25h holds it back from one night to the next"
+_GC_TTL_HINT = "use --pd with --gc-ttl 25h to hold back GC between daily backups"
 
 
 def take_backup(
@@ -92,24 +92,27 @@ def take_backup(
     executor: Executor | None = None,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Report:
-    """Take the backup with the workers of `executor`, and publish it if every range succeeded.
+    """Run a backup on the workers of `executor`, finalize it if all ranges succeed, and return its
+    report.
 
-    Holds the store's lock in the repository meanwhile. The workers end with it.
+    The store's repository lock is held throughout. The workers are dismissed at the end.
 
-    The report's status tells the outcome: `ok` (published), `partial` or `failed` (nothing
-    published; the errors are in the report) or `cancelled`. Where damage is to be passed over, a
-    `partial` one may be published, too (`is_published`), without the keys that are `lost`. A
-    request of which keys are not covered fails before anything is started, unless it allows for
-    that. Raises UsageError, SourceError, RegionMapError before anything is started,
-    RepositoryLockedError where another run is backing up this store or has the whole repository,
-    StorageError where the destination fails. `notify` is told what concerns the lock.
+    The report's status is `ok` (finalized), `partial` or `failed` (not finalized; the report lists
+    the errors), or `cancelled`. With `--skip-damaged`, a `partial` backup can be finalized too
+    (`is_published`), without its `lost` keys. If no Region covers some of the requested keys, the
+    backup fails before it starts, unless the request allows gaps. `notify` receives warnings,
+    including those about the repository lock.
+
+    Raise UsageError, SourceError or RegionMapError before any data is read, RepositoryLockedError
+    if another run is backing up this store or has locked the entire repository, and StorageError if
+    the destination fails.
     """
     if executor is None:
         with backup_workers(request.jobs) as own:
             return take_backup(request, listener, is_cancelled, own, notify)
     notes = PaceNotes()
     context = RunContext(executor, Listeners(listener, notes), is_cancelled, notify)
-    begun = time.time()
+    started_at = time.time()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     with (
@@ -118,13 +121,13 @@ def take_backup(
         request.gc_hold or contextlib.nullcontext(),
     ):
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
-        meant = _with_named_keys(request, opened, store_id, context)
-        scope = meant.checked_of(ident.api_version, opened.stores.path)
+        requested_scope = _with_named_keys(request, opened, store_id, context)
+        scope = requested_scope.checked_of(ident.api_version, opened.stores.path)
         found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
-        # What is proven of the stores is to be true of them as they are read.
-        job = _follow(request, scope, opened.stores, storage, begun, notify)
+        # Inspect the final store snapshot, so that the findings apply to the data that is read.
+        job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
         if request.tables is not None:
-            job = structs.replace(job, scope=_limited(job, found, context))
+            job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
         found, lost = take_losses(job, found, is_cancelled)
         read = plan_reads(job, found, executor.find_changes, lost)
         if read.lost and not job.name.endswith(SUFFIX):
@@ -132,7 +135,7 @@ def take_backup(
         if read.cover.uncovered and not request.allow_gaps:
             return refusal_report(job, read)
         if read.refused and read.ranges:
-            notify(_foretold(read))
+            notify(_describe_refused_ranges(read))
         read, claimed = _claim(job, with_states(job, read), notify)
         result = run_plan(job, read, claimed, context)
         if is_clock_behind(job, result.newest_ts):
@@ -144,18 +147,19 @@ def take_backup(
         return _publish(job, read, claimed, result, report, lock)
 
 
-def _foretold(read: ReadPlan) -> str:
-    """What is known to fail before hours of reading."""
+def _describe_refused_ranges(read: ReadPlan) -> str:
+    """Return an early warning, before hours of reading, that some ranges are certain to fail."""
     first = read.refused[0]
     more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
     return (
-        f"region {first.backup_range.region.id} cannot be backed up{more}, so nothing will be "
-        f"published: {first.message}. The others are read now, for --resume to go on from"
+        f"region {first.backup_range.region.id} cannot be backed up{more}, so the backup will not "
+        f"be finalized: {first.message}. The other regions are backed up now, so that --resume "
+        "can continue from them"
     )
 
 
-def _limited(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
-    """The scope, limited to the keys of the tables that are asked for."""
+def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
+    """Return the job's scope, limited to the keys of the tables that `--filter` selects."""
     request = job.request
     assert request.tables is not None
     with peek_schemas(
@@ -168,7 +172,7 @@ def _limited(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
         is_cancelled=context.is_cancelled,
     ) as schemas:
         keys = keys_to_back_up(schemas, request.tables)
-    # The backup is none of all keys, for whoever looks for such.
+    # Narrow the key range too, so that this is not mistaken for a backup of all keys.
     window = keys.ranges[0].start_key, keys.ranges[-1].end_key
     return structs.replace(job.scope, keys=keys, start_key=window[0], end_key=window[1])
 
@@ -196,22 +200,25 @@ def _store_id(request: BackupRequest, stores: Stores) -> int:
     return stores.ident.store_id if request.store_id is None else request.store_id
 
 
-def _follow(
+def _prepare_job(
     request: BackupRequest,
     scope: Scope,
     stores: Stores,
     storage: Storage,
-    begun: float,
+    started_at: float,
     notify: Callable[[str], None],
 ) -> Job:
-    """Fix the window and the name, where those are to be found in the repository."""
+    """Build the job: look up its base backup, time range and name, and hold
+    back GC if requested.
+    """
     store_id = _store_id(request, stores)
     subject = subject_of(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
     if is_older(stores, base):
         notify(
-            f"{stores.path} has fewer writes than the newest backup was taken of: it is an older "
-            "copy, or was made anew; what it lacks stays in the backups before, which latest means"
+            f"{stores.path} has fewer writes than when the newest backup was taken: it is an "
+            "older copy, or was recreated; the missing writes remain in the earlier backups, and "
+            "the name 'latest' still refers to those"
         )
     scope = structs.replace(scope, start_ts=base.start_ts)
     name, resumes = request.name, request.resume
@@ -222,10 +229,10 @@ def _follow(
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
     stored_point = point_to_ask(request, scope, stores)
-    doubt = keep_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    gc_risk = keep_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
     if base.name and not scope.has_plain_keys:
-        proof = RAW if scope.is_raw else prove(base, stores, doubt)
-        base = structs.replace(base, whole=proof.keys, doubt=proof.doubt)
+        eligibility = RAW if scope.is_raw else prove(base, stores, gc_risk)
+        base = structs.replace(base, whole=eligibility.keys, doubt=eligibility.reason)
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
         request,
@@ -235,7 +242,7 @@ def _follow(
         storage,
         name,
         base,
-        begun,
+        started_at,
         resumes=resumes,
         reads_all=request.read_all,
         knows_gc=any((request.gc_safe_point, request.gc_hold, stored_point)),
@@ -245,7 +252,10 @@ def _follow(
 def subject_of(
     request: BackupRequest, scope: Scope, cluster_id: int, store_id: int
 ) -> BackupIdentity:
-    """Of which data the backup is; `store_id` is 0 for more than one store's."""
+    """Return the identity used to find earlier backups of the same data.
+
+    `store_id` is 0 for a backup of several stores.
+    """
     cf = scope.family if scope.is_raw else ""
     key_check = request.cipher.check_value if request.cipher else ""
     return BackupIdentity(
@@ -260,13 +270,16 @@ def find_start(
     storage: Storage,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Base:
-    """What the backup builds on, and so where it begins; `notify` is told if it is nothing."""
+    """Return the base backup, which determines the start timestamp.
+
+    `notify` receives a warning if `--start-ts` matches no existing backup.
+    """
     if not request.incremental:
         return _base_of_window(request, scope.start_ts, subject, storage, notify)
-    nothing = None
+    empty_digest = None
     if scope.has_plain_keys:
-        nothing = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
-    return find_base(storage, subject, scope.end_ts, request.full_every, nothing)
+        empty_digest = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
+    return find_base(storage, subject, scope.end_ts, request.full_every, empty_digest)
 
 
 def _base_of_window(
@@ -276,15 +289,16 @@ def _base_of_window(
     storage: Storage,
     notify: Callable[[str], None],
 ) -> Base:
-    """The base of a window that was given by hand."""
+    """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
     if not start_ts:
         return Base(0, "", "")
     base = find_base_of_window(storage, subject, start_ts, by_clock=request.start_by_clock)
     if not base.name:
         notify(
             f"no complete backup of this data ends at --start-ts {start_ts} "
-            f"({format_ts(start_ts)}): nothing can be restored from this one alone; --incremental "
-            "finds where the newest ends"
+            f"({format_ts(start_ts)}), so this incremental backup has no base and cannot be "
+            "restored alone; use --incremental instead of --start-ts to continue from the newest "
+            "backup"
         )
     return base
 
@@ -296,14 +310,16 @@ def keep_from_gc(
     base: Base,
     stored_point: int | None = None,
 ) -> str:
-    """Hold collection back, if that is asked for; why it may have taken what changed since a base.
+    """Check the GC safe point and, if requested, set a service GC safe point.
 
-    To be called once the window is fixed and the store is pinned. `stored_point` is the safe
-    point that the store itself tells, where nobody else is asked. Raises UsageError where it has
-    taken what nothing else tells of.
+    Return the reason why GC may have removed changes made since the base backup, or "" if it cannot
+    have. Call this after the time range is fixed and the store snapshot is taken. `stored_point` is
+    the safe point read from the store, which is used if no other is known.
+
+    Raise UsageError if GC has removed versions that a comparison with the base cannot make up for.
     """
     if scope.has_plain_keys:
-        return ""  # pairs without versions are not collected
+        return ""  # GC does not apply to key-value pairs without versions
     may_compare = bool(base.name)
     start_ts = scope.start_ts
     point = stored_point if request.gc_safe_point is None else request.gc_safe_point
@@ -315,14 +331,19 @@ def keep_from_gc(
     ):
         is_passed = True
     if is_passed:
-        return f"garbage collection has passed its end ({_HOLDING})"
+        return f"garbage collection has passed the base backup's end timestamp ({_GC_TTL_HINT})"
     if point is None and request.gc_hold is None:
-        return f"garbage collection may have passed its end ({_HOLDING})"
+        return (
+            f"garbage collection may have passed the base backup's end timestamp ({_GC_TTL_HINT})"
+        )
     return ""
 
 
 def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[ReadPlan, Claimed]:
-    """Claim the backup's name, or take up an unfinished backup, cut by tables or not as it is."""
+    """Reserve the backup name, or resume the incomplete backup; return the plan and the claim.
+
+    A resumed backup splits its files by table only if the original run did.
+    """
     request = job.request
     backup_dir = BackupDir(job.storage, job.name)
     if job.resumes:
@@ -339,16 +360,16 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
         backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
         return read, Claimed(backup_dir, [], lineages)
     check_same_settings(backup_dir, settings)
-    is_other = was_any_put_back(backup_dir.read_claim(), job.stores)
-    if is_other:
+    was_reverted = was_any_put_back(backup_dir.read_claim(), job.stores)
+    if was_reverted:
         notify(
-            f"{job.stores.path} was put back to an older copy since {job.name} was begun, so all "
-            "of it is read anew"
+            f"{job.stores.path} was replaced with an older copy after backup {job.name} started, "
+            "so the entire store is read again"
         )
     finished = keep_finished(
         job.storage,
         backup_dir,
-        () if is_other else read.plan.ranges,
+        () if was_reverted else read.plan.ranges,
         job.scope.has_plain_keys,
         replica_statuses=job.stores.replica_statuses,
         written_at=max(source.written_at for source in job.stores.sources),
@@ -357,7 +378,10 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
 
 
 def sum_up(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
-    """The report of a run and those before it; what those finished is added to `result`."""
+    """Return the report for this run and the earlier runs that it resumed.
+
+    The checkpointed ranges of the earlier runs are added to `result` in place.
+    """
     ranges, done = read.plan.ranges, claimed.spans(job.scope.has_plain_keys)
     for record in claimed.finished:
         result.files += record.files
@@ -369,7 +393,7 @@ def sum_up(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Rep
             result.contents.append(Content(keys, record.content))
         if record.is_unchanged:
             result.unchanged.append(KeyRange(record.start_key, record.end_key))
-    # Of the plan's ranges, which may have been done in parts.
+    # Count the plan's ranges, each of which may have been backed up in several pieces.
     resumed = count_whole(ranges, done)
     result.done = count_whole(ranges, [*done, *map(span_of, result.done_ranges)])
     newest = (record.newest_ts for record in claimed.finished)
@@ -385,7 +409,9 @@ def _publish(
     report: Report,
     lock: RepositoryLock,
 ) -> Report:
-    """Publish what every range succeeded of; otherwise leave only the report of why not."""
+    """Finalize the backup if all ranges succeeded, otherwise write only its report; return the
+    report.
+    """
     is_partial = bool(report.lost) and not (result.failures or result.cancelled)
     if report.status != "ok" and not is_partial:
         claimed.backup_dir.write_report(report)
@@ -405,7 +431,7 @@ def _publish(
     report = claimed.backup_dir.publish(meta, report, lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()
-    with contextlib.suppress(StorageError):  # the backup counts already
+    with contextlib.suppress(StorageError):  # the backup is already finalized
         remove_checkpoints(job.storage, job.name)
         if result.has_losses:
             claimed.backup_dir.remove_unnamed({file.name for file in result.files})
@@ -415,7 +441,7 @@ def _publish(
 def _with_named_keys(
     request: BackupRequest, opened: Opened, store_id: int, context: RunContext
 ) -> Scope:
-    """The scope with the keys that names of tables mean; raises as `peek_schemas` does."""
+    """Return the scope with table names resolved to keys; raise the errors of `peek_schemas`."""
     if request.read_window is None:
         return request.scope
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)

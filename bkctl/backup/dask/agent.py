@@ -1,9 +1,9 @@
-"""The process that has a store on the machine that the store is on: `python -m` this module.
+"""Run the remote agent, which reads a store on the store's own machine (`python -m` this module).
 
-It does what a backup of one machine does: pins the store, applies its raft log as it is told, and
-runs ranges in worker processes. It is spoken to over a socket (`messages`), by the Dask worker that
-started it (`bridge`), and ends with that: its private folders are gone then. What is in a store may
-crash a library; that ends a process of this one, not the Dask worker.
+Like a local backup, the agent snapshots the store, applies its Raft log as instructed, and runs
+ranges in worker processes. The Dask worker that started it (`bridge`) talks to it over a socket
+(`messages`). When that socket closes, the agent removes its temporary directories and exits. If
+corrupt data crashes a library, only a process of the agent dies, not the Dask worker.
 """
 
 from __future__ import annotations
@@ -34,39 +34,39 @@ _LOOK_SECONDS = 2.0
 
 
 class Numbered(Struct, frozen=True):
-    """A job by its number, for the workers' processes."""
+    """A job and its request number, as sent to a worker process."""
 
     number: int
     job: RangeJob
 
 
 def run_numbered(job: Numbered, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Run a job; what it tells has its number, as what is told of a rest comes later."""
+    """Run a job, tagging each event with the job's number, because upload events arrive later."""
     return run_range_job(job.job, lambda event: emit((job.number, event)), cancelled)
 
 
 class Agent:
-    """Serves what comes through the connection, until that ends."""
+    """A server that handles the requests on one connection until it closes."""
 
     def __init__(self, connection: Connection, pool: WorkerPool) -> None:
         self._connection, self._pool = connection, pool
         self._parent = os.getppid()
         self._inbox: deque[tuple[int, RangeJob | Question]] = deque()
-        self._is_cancelled = self._is_alone = False
+        self._is_cancelled = self._is_disconnected = False
         self.store = WorkerStore(self._must_stop)
 
     def serve(self) -> None:
-        """Do all that is asked for."""
+        """Handle requests and forward worker events until the Dask worker disconnects."""
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            while not self._is_alone:
-                for happened in self._pool.wait(_LOOK_SECONDS, [self._connection]):
-                    self._pass_on(happened)
+            while not self._is_disconnected:
+                for pool_event in self._pool.wait(_LOOK_SECONDS, [self._connection]):
+                    self._forward_event(pool_event)
                 self._read()
-                while self._inbox and not self._is_alone:
+                while self._inbox and not self._is_disconnected:
                     self._take(*self._inbox.popleft())
 
     def _read(self) -> None:
-        """Read what has come, and notice that nobody is there any more."""
+        """Queue the pending requests, and detect whether the Dask worker is gone."""
         try:
             while self._connection.poll():
                 number, parcel = self._connection.recv()
@@ -75,31 +75,31 @@ class Agent:
                 else:
                     self._inbox.append((number, parcel.open()))
         except (EOFError, OSError):
-            self._is_alone = True
-        self._is_alone |= os.getppid() != self._parent
+            self._is_disconnected = True
+        self._is_disconnected |= os.getppid() != self._parent
 
     def _must_stop(self) -> bool:
-        """For what takes long: whether it is to be given up."""
+        """Return whether a long operation should stop because of cancellation or disconnection."""
         self._read()
-        return self._is_alone or self._is_cancelled
+        return self._is_disconnected or self._is_cancelled
 
     def _cancel(self) -> None:
         self._is_cancelled = True
-        waiting = [number for number, asked in self._inbox if isinstance(asked, RangeJob)]
+        waiting = [number for number, request in self._inbox if isinstance(request, RangeJob)]
         for number in (*waiting, *(job.number for job in self._pool.queued)):
-            self._refuse(number, "stopped")
+            self._refuse(number, "the backup was stopped before the job started")
         self._inbox = deque(each for each in self._inbox if each[0] not in waiting)
         self._pool.cancel()
 
     def _refuse(self, number: int, reason: str) -> None:
         self._connection.send((number, JobLost(0, None, reason, Again.NOTHING)))
 
-    def _take(self, number: int, asked: RangeJob | Question) -> None:
-        if isinstance(asked, Question):
-            self._connection.send((number, Parcel(self._answer(asked))))
+    def _take(self, number: int, request: RangeJob | Question) -> None:
+        if isinstance(request, Question):
+            self._connection.send((number, Parcel(self._answer(request))))
             return
         try:
-            job = self.store.localise(asked)
+            job = self.store.localise(request)
         except BkctlError as e:
             self._refuse(number, str(e))
         except OSError as e:
@@ -107,35 +107,35 @@ class Agent:
         else:
             self._pool.submit(Numbered(number, job))
 
-    def _answer(self, asked: Question) -> Any:
+    def _answer(self, request: Question) -> Any:
         try:
-            return asked.method(self.store, *asked.args)
+            return request.method(self.store, *request.args)
         except CancelledError:
-            return Refused("BkctlError", "the agent was told to stop")
+            return Refused("BkctlError", "the remote agent was asked to stop")
         except BkctlError as e:
             return Refused.of(e)
         except (OSError, MemoryError) as e:
             return Refused("BkctlError", what_failed(e))
 
-    def _pass_on(self, happened: PoolEvent) -> None:
-        """Tell what happened in the pool, by the number of the job that it is of."""
-        if isinstance(happened, Emitted):
-            number, event = happened.event
-            happened = replace(happened, event=event)
+    def _forward_event(self, pool_event: PoolEvent) -> None:
+        """Send a worker pool event to the Dask worker, with the number of its job."""
+        if isinstance(pool_event, Emitted):
+            number, event = pool_event.event
+            pool_event = replace(pool_event, event=event)
         else:
-            number = happened.job.number
-        self._connection.send((number, replace(happened, job=None)))
+            number = pool_event.job.number
+        self._connection.send((number, replace(pool_event, job=None)))
 
 
 def main() -> None:
-    """Serve the socket whose descriptor is given, with as many workers as are asked for."""
+    """Run the agent; the command-line arguments are the socket descriptor and the worker count."""
     for ignored in (signal.SIGINT, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))
     os.umask(0o077)
     connection = Connection(int(sys.argv[1]))
     try:
-        # They are forked before there is anything else.
+        # Fork the workers before any store is open.
         with started_pool(int(sys.argv[2]), run_numbered, "bkctl.backup.worker.main") as pool:
             pool.adjust_with(int(sys.argv[2]))
             agent = Agent(connection, pool)

@@ -1,8 +1,9 @@
-"""What runs in a Dask worker: it starts agents, and passes on what they are told and tell.
+"""Start remote agents inside a Dask worker, and relay their requests and events.
 
-An agent lives as long as its Lease, which is the result of the task that started it, and which the
-scheduler keeps for the coordinator: it is gone with that, with this worker, and with `close`.
-Nothing here raises: Dask would log the task with its arguments. What failed is in the answer.
+An agent lives as long as its Lease, the result of the task that started it, which the scheduler
+keeps for the coordinator. It exits when the coordinator or the Dask worker does, or on `close`.
+These functions return errors instead of raising them, because Dask would log a failed task with its
+arguments.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ from bkctl.backup.dask.messages import Parcel, Refused
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.processes import ending_of
 
-_GONE = "the agent is gone"
+_GONE = "the remote agent is not running"
 _LOOK_SECONDS = 1.0
-_TELL_SECONDS = 0.2
+_REPORT_SECONDS = 0.2
 _ENDING_SECONDS = 20.0
 _CLOSING = frozenset({"closed", "closing", "failed"})
 
 
 class About(Struct, frozen=True):
-    """A Dask worker and what it runs; `worker_id` is another one's after a restart.
+    """The bkctl version, Python version and host of a Dask worker; `worker_id` changes on restart.
 
-    Other releases must be able to read it, to say that they are others.
+    Other bkctl releases must be able to read this, in order to report a version mismatch.
     """
 
     version: str
@@ -50,10 +51,10 @@ class About(Struct, frozen=True):
 
 
 class AgentProcess:
-    """An agent's process, as the worker has it."""
+    """A Dask worker's handle on an agent subprocess."""
 
     def __init__(self, processes: int) -> None:
-        """Start it; raises OSError."""
+        """Start the agent with `processes` workers; raise OSError if that fails."""
         self._socket, theirs = socket.socketpair()
         with theirs:
             command = [sys.executable, "-m", "bkctl.backup.dask.agent"]
@@ -62,7 +63,7 @@ class AgentProcess:
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                # What a terminal sends to the worker is not the agent's: it ends with the socket.
+                # Keep terminal signals away from the agent, which exits when its socket closes.
                 start_new_session=True,
                 env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},
             )
@@ -73,7 +74,9 @@ class AgentProcess:
         threading.Thread(target=self._listen, name="bkctl-agent", daemon=True).start()
 
     def send(self, asked: Parcel) -> queue.SimpleQueue[Any]:
-        """Send a question or a job; the queue gets what comes of it, and None if the agent ends."""
+        """Send a question or job, and return a queue of its replies; None there means the agent
+        exited.
+        """
         own: queue.SimpleQueue[Any] = queue.SimpleQueue()
         with self._lock:
             self._next += 1
@@ -85,17 +88,17 @@ class AgentProcess:
         return own
 
     def cancel(self) -> None:
-        """Have it stop what is in work."""
+        """Ask the agent to stop its running jobs."""
         with self._lock, contextlib.suppress(OSError):
             self._connection.send((0, None))
 
     def close(self) -> None:
-        """Have it end, and do not wait for that."""
+        """Close the socket so that the agent exits, without waiting for it."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def wait(self) -> None:
-        """Wait for its end, though not for ever."""
+        """Wait for the agent to exit, and kill it after a timeout."""
         try:
             self._process.wait(_ENDING_SECONDS)
         except subprocess.TimeoutExpired:
@@ -104,16 +107,16 @@ class AgentProcess:
 
     @property
     def death(self) -> str:
-        """How it ended."""
+        """A message that describes how the agent exited; waits for the exit."""
         self.wait()
         return f"{_GONE} ({ending_of(self._process.returncode).how})"
 
     def _listen(self) -> None:
         with contextlib.suppress(EOFError, OSError):
             while True:
-                number, told = self._connection.recv()
-                self._waiting[number].put(told)
-                if not isinstance(told, Emitted):
+                number, events = self._connection.recv()
+                self._waiting[number].put(events)
+                if not isinstance(events, Emitted):
                     del self._waiting[number]
         with self._lock:
             self._connection.close()
@@ -123,16 +126,16 @@ class AgentProcess:
 
 
 class Lease:
-    """Keeps an agent as long as Dask keeps this; it cannot be moved to another worker.
+    """A handle that keeps an agent alive while Dask holds it; it cannot move to another worker.
 
-    `agent` is None where none could be started.
+    `agent` is None if the agent could not be started.
     """
 
     def __init__(self, agent: AgentProcess | None) -> None:
         self.agent = agent
 
     def __reduce__(self) -> Any:
-        raise TypeError("an agent stays where it is")
+        raise TypeError("an agent's lease cannot be moved to another Dask worker")
 
     def __del__(self) -> None:
         if self.agent is not None:
@@ -140,13 +143,13 @@ class Lease:
 
 
 def about(dask_worker: Any) -> About:
-    """Run by `Client.run`: who the worker is."""
+    """Return the Dask worker's versions, host name and ID; called through `Client.run`."""
     python = ".".join(platform.python_version_tuple()[:2])
     return About(__version__, python, socket.gethostname(), str(dask_worker.id))
 
 
 def open_agent(worker_id: str, processes: int) -> Lease:
-    """A task: start an agent, unless it is another worker by now than it is meant for."""
+    """Start an agent and return its lease (a Dask task); start none if the worker has restarted."""
     from distributed import get_worker
 
     if get_worker().id == worker_id:
@@ -156,7 +159,7 @@ def open_agent(worker_id: str, processes: int) -> Lease:
 
 
 def ask(lease: Lease, question: Parcel) -> Parcel:
-    """A task: have an agent answer a question."""
+    """Send a question to an agent, and return its answer or a `Refused` (a Dask task)."""
     if lease.agent is None:
         return Parcel(Refused("WorkerDiedError", _GONE))
     answer: Parcel | None = _next(lease.agent, lease.agent.send(question))
@@ -164,9 +167,9 @@ def ask(lease: Lease, question: Parcel) -> Parcel:
 
 
 def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
-    """A task: have an agent run a RangeJob; what comes of it is logged as events of `topic`.
+    """Run a RangeJob on an agent, and publish its events under the Dask `topic` (a Dask task).
 
-    All of them come before this task's end. The last tells of the job's: it is no Emitted.
+    All events are published before this task ends. The last one is JobDone or JobLost.
     """
     from distributed import get_worker
 
@@ -176,27 +179,27 @@ def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
         log_event(topic, pickle.dumps((token, [JobLost(0, None, _GONE, Again.ALL)])))
         return
     waiting = agent.send(job)
-    told: list[PoolEvent] = []
+    events: list[PoolEvent] = []
     due, is_over = 0.0, False
     while not is_over:
         with contextlib.suppress(queue.Empty):
-            happened = _next(agent, waiting, due if told else math.inf)
-            told.append(happened or JobLost(0, None, agent.death, Again.ALL))
-            is_over = not isinstance(told[-1], Emitted)
+            event = _next(agent, waiting, due if events else math.inf)
+            events.append(event or JobLost(0, None, agent.death, Again.ALL))
+            is_over = not isinstance(events[-1], Emitted)
         if is_over or time.monotonic() >= due:
-            # Messages cost more than what is in them, so small ranges share one.
-            log_event(topic, pickle.dumps((token, told)))
-            told, due = [], time.monotonic() + _TELL_SECONDS
+            # Each message has a high fixed cost, so events of small ranges are batched.
+            log_event(topic, pickle.dumps((token, events)))
+            events, due = [], time.monotonic() + _REPORT_SECONDS
 
 
 def cancel(lease_key: str, dask_worker: Any) -> None:
-    """Run by `Client.run`: have an agent stop what is in work."""
+    """Ask an agent to stop its running jobs; called through `Client.run`."""
     for agent in _agents_of([lease_key], dask_worker):
         agent.cancel()
 
 
 async def close(lease_keys: Sequence[str], dask_worker: Any) -> None:
-    """Run by `Client.run`: end agents, and wait for that."""
+    """Stop agents and wait for them to exit; called through `Client.run`."""
     agents = _agents_of(lease_keys, dask_worker)
     for agent in agents:
         agent.close()
@@ -205,15 +208,16 @@ async def close(lease_keys: Sequence[str], dask_worker: Any) -> None:
 
 
 def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess]:
-    """Those that are there, of leases by their keys in Dask."""
+    """Return the agents on this Dask worker whose leases have the Dask keys `lease_keys`."""
     leases = [dask_worker.data[key] for key in lease_keys if key in dask_worker.data]
     return [lease.agent for lease in leases if lease.agent is not None]
 
 
 def _next(agent: AgentProcess, waiting: queue.SimpleQueue[Any], due: float = math.inf) -> Any:
-    """What comes next, None once the agent has ended; it ends with its Dask worker.
+    """Return the agent's next reply, or None if it has exited; close it if the Dask worker is
+    closing.
 
-    Raises queue.Empty where nothing comes until `due`.
+    Raise queue.Empty if nothing arrives before the monotonic time `due`.
     """
     from distributed import get_worker
 

@@ -1,15 +1,15 @@
-"""Where the stores of a cluster are, by their ids: the file of `--cluster`, in TOML.
+"""Parse the TOML file of `--cluster`, which maps store IDs to their directories.
 
     [stores]
     4 = "/data/tikv-4"
     5 = {path = "/data/tikv-5", raft-dir = "/log/tikv-5", wal-dir = "…", master-key = "…"}
 
-    [[store]]                   the same store where Dask workers of that name or host look
+    [[store]]                   the store's path on Dask workers with a matching name or host
     id = 4
     worker = "spare-*"
     path = "/mnt/copy-of-4"
 
-Paths are those of the machines that the Dask workers run on.
+The paths refer to the machines that the Dask workers run on.
 """
 
 from __future__ import annotations
@@ -42,29 +42,31 @@ _PATHS = {
 
 
 class Place(Struct, frozen=True):
-    """Where Dask workers whose name or host `worker` (a pattern) matches have a store."""
+    """A store's paths on the Dask workers whose name or host matches the pattern `worker`."""
 
     worker: str
     paths: Mapping[str, Path]
 
     def fits(self, *names: str) -> bool:
-        """Whether it is for a worker of these names."""
+        """Return whether any of a Dask worker's names matches the pattern."""
         return any(fnmatchcase(name, self.worker) for name in names)
 
 
 class ClusterStore(Struct, frozen=True):
-    """A store by its id, and its places: the last that fits a worker counts."""
+    """A store's ID and its locations; the last location that matches a Dask worker is used."""
 
     id: int
     places: tuple[Place, ...]
 
     @property
     def path(self) -> Path:
-        """Its usual path, for messages."""
+        """The store's first configured path, for messages."""
         return self.places[0].paths["path"]
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
-        """How to open it on a worker of these names; None if it is not said to be there."""
+        """Return the options for opening the store on a worker with these names; None if none
+        matches.
+        """
         fitting = [place for place in self.places if place.fits(*names)]
         if not fitting:
             return None
@@ -73,26 +75,33 @@ class ClusterStore(Struct, frozen=True):
 
 
 def read_cluster(path: Path) -> tuple[ClusterStore, ...]:
-    """The stores that a file names, by their ids; UsageError naming the file and the key."""
+    """Read a cluster file and return its stores by ascending ID; raise
+    UsageError if it is invalid.
+    """
     document = _load(path)
     places: dict[int, list[Place]] = {}
     for key, value in document.items():
         if key == "stores" and isinstance(value, dict):
-            for name, told in value.items():
-                fields = {"path": told} if isinstance(told, str) else told
+            for name, entry in value.items():
+                fields = {"path": entry} if isinstance(entry, str) else entry
                 where = f"{path}: stores.{name[:40]}"
                 places.setdefault(_id(name, where), []).append(_place(fields, where))
         elif key == "store" and isinstance(value, list):
-            for number, told in enumerate(value, 1):
+            for number, entry in enumerate(value, 1):
                 where = f"{path}: store {number}"
-                if not isinstance(told, dict):
-                    raise UsageError(f"{where} is no table; write [[store]]")
-                fields = {name: each for name, each in told.items() if name != "id"}
-                places.setdefault(_id(told.get("id"), where), []).append(_place(fields, where))
+                if not isinstance(entry, dict):
+                    raise UsageError(f"{where} is not a TOML table; write it as [[store]]")
+                fields = {name: each for name, each in entry.items() if name != "id"}
+                places.setdefault(_id(entry.get("id"), where), []).append(_place(fields, where))
         else:
-            raise UsageError(f"{path}: {key!a} is not known; write [stores] or [[store]]")
+            raise UsageError(
+                f"{path}: unknown or invalid section {key!a}; use [stores] or [[store]]"
+            )
     if not places:
-        raise UsageError(f'{path}: names no store; write [stores] and lines like 4 = "/data/tikv"')
+        raise UsageError(
+            f"{path}: the cluster file lists no stores; add [stores] and lines like 4 = "
+            '"/data/tikv"'
+        )
     return tuple(ClusterStore(store, tuple(places[store])) for store in sorted(places))
 
 
@@ -100,42 +109,44 @@ def _load(path: Path) -> dict[str, Any]:
     try:
         text = decode_text(read_small(path, _MAX_BYTES))
         if any(line.count(".") > _MAX_DOTS for line in text.splitlines()):
-            # Names of names without end take memory as the square of their depth.
-            raise UsageError(f"{path}: a line has more than {_MAX_DOTS} dots")
+            # Parsing deeply nested dotted keys takes memory quadratic in their depth.
+            raise UsageError(f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots")
         document: dict[str, Any] = toml_text.loads(text)
     except OSError as e:
         raise UsageError(f"cannot read {path}: {reason_of(e)}; check --cluster") from None
     except UnicodeDecodeError:
-        raise UsageError(f"{path}: not UTF-8, as TOML must be") from None
+        raise UsageError(f"{path}: the cluster file is not UTF-8, which TOML requires") from None
     except (ValueError, RecursionError) as e:
-        raise UsageError(f"{path}: no TOML: {str(e)[:200]}") from None
+        raise UsageError(f"{path}: the cluster file is not valid TOML: {str(e)[:200]}") from None
     return document
 
 
 def _id(value: object, where: str) -> int:
     text = str(value)
     if isinstance(value, bool) or not text.isdecimal() or not 0 < int(text[:21]) < _MAX_ID:
-        raise UsageError(f"{where}: {text[:40]!a} is no store's id; ids are numbers from 1 on")
+        raise UsageError(
+            f"{where}: invalid store ID {text[:40]!a}; store IDs are positive integers"
+        )
     return int(text)
 
 
 def _place(fields: object, where: str) -> Place:
     if not isinstance(fields, dict):
-        raise UsageError(f"{where} is neither a path nor a table with one")
+        raise UsageError(f"{where} must be a path, or a TOML table with the key 'path'")
     paths: dict[str, Path] = {}
     worker = "*"
     for name, value in fields.items():
         if name not in (*_PATHS, "worker"):
             known = ", ".join((*_PATHS, "worker"))
-            raise UsageError(f"{where}: {name!a} is not known; known are {known}")
+            raise UsageError(f"{where}: unknown key {name!a}; valid keys are {known}")
         if not isinstance(value, str) or not value.isprintable() or not value:
-            raise UsageError(f"{where}: {name} is no text")
+            raise UsageError(f"{where}: {name} must be a non-empty string of printable characters")
         if name == "worker":
             worker = value
         elif not value.startswith("/"):
-            raise UsageError(f"{where}: {name} {value!a} does not begin with /; give all of it")
+            raise UsageError(f"{where}: {name} {value!a} must be an absolute path")
         else:
             paths[_PATHS[name]] = Path(value)
     if "path" not in paths:
-        raise UsageError(f"{where}: lacks path, the store's data directory")
+        raise UsageError(f"{where}: the key 'path' (the store's data directory) is missing")
     return Place(worker, paths)

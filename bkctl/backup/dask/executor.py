@@ -1,9 +1,9 @@
-"""An Executor over many machines, by Dask: ranges are read where their stores are.
+"""Run a backup on several machines through Dask, reading each range where its store is.
 
-Workers say which stores they can read by resources: `dask worker tcp://… --resources "store-4=2"`.
-For each store one of them starts an agent, which pins it and takes part in the election; the others
-that have the resource follow: they pin the store themselves, and are told the same decisions. So
-does one that comes in the place of a worker that was lost. All must come to the same.
+Dask workers declare the stores they can read as resources: `dask worker tcp://… --resources
+"store-4=2"`. For each store, one worker starts an agent, which snapshots the store and takes part
+in replica selection. Other workers with that resource, including replacements for lost workers,
+take their own snapshot and apply the same decisions. All must reach the same state.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from bkctl.repository.backupmeta.names import MAX_WRITER
 from bkctl.store.open_store import SourceOptions
 
 GRACE_SECONDS = 30.0
-"""So long a worker for a store is waited for, where there is none."""
+"""How long to wait for a Dask worker when a store has none."""
 
 _ATTEMPTS = 3
 _STOPPING_SECONDS = 15.0
@@ -43,7 +43,7 @@ _STEP_SECONDS = 0.5
 
 
 class _Sent(Struct, eq=False):
-    """A job on its way."""
+    """A job that was sent to an agent and has not finished."""
 
     job: RangeJob
     agent: RemoteAgent
@@ -51,15 +51,17 @@ class _Sent(Struct, eq=False):
 
 
 class DaskExecutor:
-    """An Executor of Dask's workers; all methods are called from one thread."""
+    """An Executor that uses Dask workers; all methods must be called from one thread."""
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
     ) -> None:
-        """`stores` are those to be opened, in this order; for `grace` seconds one is waited for."""
+        """Prepare to open `stores` in this order, waiting up to `grace` seconds for a store's
+        worker.
+        """
         self._scheduler, self._stores, self._grace = scheduler, stores, grace
         self._readers: Sequence[Readers] = ()
-        # What Dask's threads tell of jobs, by their numbers: what happened, or that a task ended.
+        # Events from Dask's threads, by job token; an empty list means that the Dask task ended.
         self._inbox: queue.SimpleQueue[tuple[int, list[PoolEvent]]] = queue.SimpleQueue()
         self._topic = scheduler.subscribe(self._inbox.put)
         self._sent: dict[int, _Sent] = {}
@@ -69,7 +71,7 @@ class DaskExecutor:
         self._rate_share = 1
         self._decisions: RemoteLockDecisions | None = None
 
-    # What an Executor does.
+    # The Executor interface.
 
     @property
     def busy(self) -> bool:
@@ -85,14 +87,14 @@ class DaskExecutor:
     def room_in(self, view: int) -> int:
         own = self._readers[view]
         slots = max(1, sum(agent.slots for agent in own.agents))
-        taken = sum(map(self._taken_of, own.agents))
+        taken = sum(map(self._running_jobs, own.agents))
         return max(0, slots - taken - len(own.waiting))
 
-    def _taken_of(self, agent: RemoteAgent) -> int:
+    def _running_jobs(self, agent: RemoteAgent) -> int:
         return sum(sent.agent is agent for sent in self._sent.values())
 
     def staff(self, parts: int) -> int:
-        """Workers that follow join meanwhile."""
+        """Start additional agents in the background, and return the number of concurrent jobs."""
         for own in self._readers:
             if not own.first.is_live:
                 self._recruit(own)
@@ -105,7 +107,7 @@ class DaskExecutor:
         self._dispatch(own)
 
     def cancel(self) -> None:
-        """What does not stop in time is not waited for."""
+        """Ask all agents to stop; jobs that do not stop in time are abandoned."""
         self._stopped_at = time.monotonic()
         for own in self._readers:
             own.waiting.clear()
@@ -113,11 +115,13 @@ class DaskExecutor:
                 beside(agent.cancel)
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """Raises WorkerDiedError where the scheduler is lost."""
+        """Wait up to `timeout` seconds for events; raise WorkerDiedError if the
+        scheduler is lost.
+        """
         events: list[PoolEvent] = []
         until = None if timeout is None else time.monotonic() + timeout
         while True:
-            self._look_after(events)
+            self._update_workers(events)
             left = _STEP_SECONDS if until is None else until - time.monotonic()
             with contextlib.suppress(queue.Empty):
                 pause = 0.0 if events else max(0.0, min(_STEP_SECONDS, left))
@@ -130,7 +134,7 @@ class DaskExecutor:
                 return events
 
     def dismiss(self) -> None:
-        """Agents end with their stores."""
+        """Do nothing, because agents exit when their stores are closed."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
@@ -145,7 +149,9 @@ class DaskExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Locks are decided now, as no machine has all that decides them."""
+        """Resolve the locks now on the coordinator, because no single machine
+        can read all stores.
+        """
         sources = [own.first for own in self._readers]
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
         return task
@@ -158,7 +164,10 @@ class DaskExecutor:
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
-        """UsageError where no worker has a store, or bkctl is another there."""
+        """Open the stores on their Dask workers, retrying if a worker is lost.
+
+        Raise UsageError if a store has no worker, or a worker runs another bkctl version.
+        """
         for attempt in range(_ATTEMPTS):
             is_last = attempt == _ATTEMPTS - 1
             try:
@@ -173,7 +182,7 @@ class DaskExecutor:
             except WorkerLostError:
                 if is_last:
                     raise
-                continue  # with those that are left
+                continue  # retry with the remaining workers
             if is_last or not stores.is_troubled:
                 break
             stores.close()
@@ -186,10 +195,10 @@ class DaskExecutor:
 
     def _dispatch(self, own: Readers) -> None:
         while own.waiting and self._stopped_at is None:
-            free = [agent for agent in own.agents if self._taken_of(agent) < agent.slots]
+            free = [agent for agent in own.agents if self._running_jobs(agent) < agent.slots]
             if not free:
                 return
-            agent = min(free, key=lambda each: self._taken_of(each) / each.slots)
+            agent = min(free, key=lambda each: self._running_jobs(each) / each.slots)
             self._send(own.waiting.popleft(), agent)
 
     def _send(self, job: RangeJob, agent: RemoteAgent) -> None:
@@ -199,7 +208,7 @@ class DaskExecutor:
             rate = max(1, storage.rate_limit.bytes_per_second // self._rate_share)
             limit = replace(storage.rate_limit, bytes_per_second=rate)
             storage = replace(storage, rate_limit=limit)
-        # An agent has a cipher of its own: a key that has left no machine.
+        # Each agent generates its own staging key, so that the key never leaves its machine.
         task = replace(job.task, storage=storage, writer=agent.writer, staging_cipher=None)
         decided = None
         if self._decisions is not None:
@@ -208,30 +217,34 @@ class DaskExecutor:
         self._sent[token] = _Sent(job, agent, future)
         future.add_done_callback(lambda _: self._inbox.put((token, [])))
 
-    def _take(self, token: int, told: list[PoolEvent], events: list[PoolEvent]) -> None:
-        """Note what was told of a job; nothing, where its task has ended."""
+    def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
+        """Append a job's events to `events`; an empty `job_events` means that
+        its Dask task ended.
+        """
         sent = self._sent.get(token)
         if sent is None:
             return
-        if not told:  # its own end would have come before
+        if not job_events:  # a job that ends normally reports that before its task ends
             self._lose(token, f"Dask worker {sent.agent.worker} lost its task", events)
-        for happened in told:
-            if isinstance(happened, JobLost) and happened.again is Again.ALL:
-                self._lose_agent(sent.agent, happened.reason, events)
+        for event in job_events:
+            if isinstance(event, JobLost) and event.again is Again.ALL:
+                self._lose_agent(sent.agent, event.reason, events)
                 return
-            if not isinstance(happened, Emitted):
+            if not isinstance(event, Emitted):
                 self._sent.pop(token).future.release()
-            worker = sent.agent.first_worker + happened.worker
-            events.append(replace(happened, worker=worker, job=sent.job))
+            worker = sent.agent.first_worker + event.worker
+            events.append(replace(event, worker=worker, job=sent.job))
 
     # Losing and gaining workers.
 
-    def _look_after(self, events: list[PoolEvent]) -> None:
-        """Notice which workers have come and gone, and what nobody is left to do."""
+    def _update_workers(self, events: list[PoolEvent]) -> None:
+        """Handle workers that have joined or left, and fail the jobs of stores left without a
+        worker.
+        """
         if self._scheduler.is_lost:
             raise WorkerDiedError(
-                f"the connection to the Dask scheduler {self._scheduler.address} broke; nothing is "
-                "published, --resume takes up what was finished"
+                f"the connection to the Dask scheduler {self._scheduler.address} broke; the "
+                "backup is not finalized. Run it again with --resume to keep the finished ranges"
             )
         now, present = time.monotonic(), self._scheduler.present
         if self._stopped_at is not None and now - self._stopped_at > _STOPPING_SECONDS:
@@ -240,33 +253,33 @@ class DaskExecutor:
             own.tried &= present
             for agent in [each for each in own.agents if each.worker.address not in present]:
                 self._lose_agent(agent, f"Dask worker {agent.worker} was lost", events)
-            for address in [address for address, coming in own.joining.items() if coming.done()]:
-                coming = own.joining.pop(address)
-                if error := coming.exception():
+            for address in [address for address, joining in own.joining.items() if joining.done()]:
+                joining = own.joining.pop(address)
+                if error := joining.exception():
                     own.trouble = str(error)
                 else:
-                    self._enlist(own, coming.result())
+                    self._enlist(own, joining.result())
             if own.lonely_since is None:
                 continue
             if self._stopped_at is None and self.busy:
                 self._recruit(own)
             if not own.joining and now - own.lonely_since >= self._grace:
-                why = self._why_nobody(own)
+                why = self._no_worker_message(own)
                 while own.waiting:
                     events.append(JobLost(0, own.waiting.popleft(), why, Again.NOTHING))
 
-    def _why_nobody(self, own: Readers) -> str:
+    def _no_worker_message(self, own: Readers) -> str:
         todo = how_to_start(self._scheduler.address, own.store.id)
         return (
-            f"store {own.store.id}: the Dask worker that read it was lost, and no other that can "
-            f"came within {self._grace:.0f} s; {todo}{own.trouble and f' ({own.trouble})'}"
+            f"store {own.store.id}: the Dask worker that read it was lost, and no replacement "
+            f"joined within {self._grace:.0f} s; {todo}{own.trouble and f' ({own.trouble})'}"
         )
 
     def _lose_agent(self, agent: RemoteAgent, why: str, events: list[PoolEvent]) -> None:
         for own in self._readers:
             if agent in own.agents:
                 own.agents.remove(agent)
-                # Its Dask worker may still be there, for another agent.
+                # Its Dask worker may still be running, and can start another agent.
                 own.tried.discard(agent.worker.address)
                 if not own.agents:
                     own.lonely_since = time.monotonic()
@@ -280,14 +293,14 @@ class DaskExecutor:
         events.append(JobLost(sent.agent.first_worker, sent.job, why, Again.ALL))
 
     def _recruit(self, own: Readers) -> None:
-        """Have all workers follow that have the store and do not take part yet."""
+        """Start an agent on each Dask worker that has the store and has not been tried yet."""
         for worker in self._scheduler.workers:
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
                 own.joining[worker.address] = beside(partial(self._follow, own, worker))
 
     def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
-        """In a thread of its own: let a worker follow."""
+        """Start an agent and bring it to the first agent's state; runs in a background thread."""
 
         def is_over() -> bool:
             return own.is_over or self._stopped_at is not None
@@ -301,7 +314,7 @@ class DaskExecutor:
         own.lonely_since = None
         agent.first_worker = self._processes
         self._processes += agent.slots
-        # In names of files: one that no other agent has; of another run, hardly.
+        # Used in file names: unique among agents, and unlikely to repeat in another run.
         while (number := 1 + secrets.randbelow(MAX_WRITER)) in self._writers:
             pass
         self._writers.add(number)
@@ -310,6 +323,8 @@ class DaskExecutor:
 
 @contextlib.contextmanager
 def dask_executor(address: str, stores: Sequence[ClusterStore]) -> Iterator[DaskExecutor]:
-    """An Executor with the workers of the scheduler at `address` (tcp:// or tls://)."""
+    """Connect to the Dask scheduler at `address` (tcp:// or tls://), and yield
+    an executor for it.
+    """
     with Scheduler(address) as scheduler:
         yield DaskExecutor(scheduler, stores)

@@ -1,7 +1,7 @@
-"""Decides locks where the stores are on many machines: before their ranges are read, and once.
+"""Resolve transaction locks on the coordinator, before stores on several machines are scanned.
 
-What decides a lock may be on any of them. So the coordinator lists the locks that are in the way
-and asks the stores for what their transactions came to, as a worker asks the views at hand.
+A transaction's status can be on any of the stores. The coordinator therefore lists the blocking
+locks and queries the stores for their status, as a local worker queries its store snapshots.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from bkctl.regions.plan import BackupRange
 
 
 class RemoteLockDecisions:
-    """Locks that are decided, by the views that they lie in; each view's are in key order."""
+    """Resolved locks, grouped by store index and sorted by key."""
 
     def __init__(self, by_view: Sequence[Sequence[DecidedLock]]) -> None:
         self._by_view = by_view
 
     def within(self, ranges: Iterable[BackupRange]) -> tuple[DecidedLock, ...]:
-        """Those that lie in ranges."""
+        """Return the resolved locks whose keys are within `ranges`."""
         found: list[DecidedLock] = []
         for brange in ranges:
             own, end = self._by_view[brange.view], brange.raw_end_key
@@ -42,9 +42,10 @@ def decide_locks(
     end_ts: int,
     routes: Sequence[BackupRange] | None,
 ) -> RemoteLockDecisions:
-    """Decide the locks that block a snapshot in ranges; those that nobody can are left out.
+    """Resolve the locks in `ranges` that block a read at `end_ts`, omitting the unresolvable ones.
 
-    `routes` are where keys count, in a dead cluster (`bkctl.mvcc.scan.lock_inference`).
+    `routes` map keys to their selected replicas if the cluster is offline
+    (`bkctl.mvcc.scan.lock_inference`).
     """
     decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
     decided: list[list[DecidedLock]] = []

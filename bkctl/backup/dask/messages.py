@@ -1,10 +1,10 @@
-"""What the coordinator, the Dask workers and the agents beside them tell each other.
+"""Define the messages between the coordinator, the Dask workers and their agents.
 
     coordinator  --tasks with Parcels-->  Dask worker (`bridge`)  --(number, Parcel)-->     agent
-    coordinator  <--Parcels, events-----  Dask worker (`bridge`)  <--(number, what came)--  agent
+    coordinator  <--Parcels, events-----  Dask worker (`bridge`)  <--(number, reply)------  agent
 
-A Parcel holds pickled bytes that show nowhere: Dask logs and shows what its tasks are given. In one
-to the agent is a RangeJob, of which PoolEvents come, or a Question, of which one Parcel comes.
+A Parcel hides its pickled content, because Dask logs and displays task arguments. A Parcel for an
+agent holds either a RangeJob, which produces PoolEvents, or a Question, which produces one Parcel.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from bkctl.errors import BkctlError
 
 
 class Parcel:
-    """A message on its way through Dask."""
+    """A pickled message whose content does not appear in Dask's logs."""
 
     __slots__ = ("_data",)
 
@@ -34,36 +34,40 @@ class Parcel:
         return len(self._data)
 
     def open(self) -> Any:
-        """What is in it."""
+        """Unpickle and return the content."""
         return pickle.loads(self._data)
 
 
 class Question(Struct, frozen=True):
-    """A method of `bkctl.backup.dask.store.Store` to be called, and with what."""
+    """A request to call a method of `bkctl.backup.dask.store.WorkerStore` with `args`."""
 
     method: Callable[..., Any]
     args: tuple[Any, ...]
 
 
 class Refused(Struct, frozen=True):
-    """The answer to what failed: the error's class in `bkctl.errors`, and its text."""
+    """An error reply: the name of the error class in `bkctl.errors`, and the message."""
 
     error: str
     text: str
 
     @classmethod
     def of(cls, error: BkctlError) -> Refused:
-        """Of any error that is meant for users."""
+        """Build the reply for a BkctlError, using its nearest class in `bkctl.errors`."""
         known = (each.__name__ for each in type(error).__mro__ if _own_error(each.__name__))
         return cls(next(known, "BkctlError"), str(error))
 
     def as_error(self, where: str = "") -> BkctlError:
-        """The error, to be raised here; `where` is the machine that it is from."""
+        """Rebuild the exception, with its message prefixed by `where`, which names the remote
+        machine.
+        """
         return (_own_error(self.error) or BkctlError)(f"{where}{self.text}")
 
 
 def _own_error(name: str) -> type[BkctlError] | None:
-    """An error class whose one argument is its text."""
+    """Return the class `name` in `bkctl.errors` if it can be built from a
+    message, otherwise None.
+    """
     found = getattr(errors, name, None)
     is_error = isinstance(found, type) and issubclass(found, BkctlError)
     return found if is_error and found is not errors.CancelledError else None

@@ -1,4 +1,4 @@
-"""Opens stores of other machines as one source: an agent for each, and an election among them."""
+"""Open stores on other machines as one source: start an agent for each, and select replicas."""
 
 from __future__ import annotations
 
@@ -27,13 +27,12 @@ _T = TypeVar("_T")
 
 
 class Readers(Struct, eq=False):
-    """The agents that read one store in a run, and those that are to join them.
+    """The agents that read one store during a run, and those that are still starting.
 
-    The plan was made with `first`, of which the regions `chosen` are read. `waiting` are jobs for
-    which no agent is free. `joining` are agents on their way, by the addresses of their Dask
-    workers; those that need not be asked (again) are in `tried`. `lonely_since` is when the last
-    agent went, `trouble` why one could not come in its place. Once all `is_over`, who is joining
-    gives up.
+    The plan is based on `first`, from which the Regions in `chosen` are read. `waiting` are the
+    jobs that have no free agent. `joining` are the starting agents by Dask worker address, and
+    `tried` the addresses that need not be tried again. `lonely_since` is when the last agent was
+    lost, and `trouble` is why a replacement failed. Starting agents give up once `is_over` is set.
     """
 
     store: ClusterStore
@@ -51,7 +50,7 @@ class Readers(Struct, eq=False):
 
 
 class RemoteStores(Stores):
-    """Stores of other machines, with who reads each of them."""
+    """Stores on other machines, together with the agents that read each of them."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class RemoteStores(Stores):
         self._scheduler, self.readers = scheduler, readers
 
     def close(self) -> None:
-        """The agents end, those that are joining too."""
+        """Stop all agents, including those that are still starting."""
         agents: list[RemoteAgent] = []
         for own in self.readers:
             own.is_over = True
@@ -87,10 +86,10 @@ def open_remote(
     *,
     allow_minority: bool,
 ) -> RemoteStores:
-    """Open stores at once, each by the worker that has the most to give for it.
+    """Open the stores concurrently, each on the Dask worker with the most slots for it.
 
-    One is waited for, `grace` seconds at most. Raises UsageError where nobody has a store, or what
-    Stores raises.
+    Wait up to `grace` seconds for workers. Raise UsageError if a store has none, and any error of
+    `Stores`.
     """
     workers = _find_workers(scheduler, stores, grace, is_cancelled)
     opened: list[RemoteAgent] = []
@@ -115,8 +114,8 @@ def open_remote(
         raise
     readers = []
     for number, (store, source) in enumerate(zip(stores, sources, strict=True)):
-        there = [source.agent.worker] if source.is_live else workers[store.id]
-        slots = sum(worker.slots[store.id] for worker in there)
+        usable_workers = [source.agent.worker] if source.is_live else workers[store.id]
+        slots = sum(worker.slots[store.id] for worker in usable_workers)
         chosen = [
             choice
             for choice in (choices or {}).values()
@@ -132,7 +131,9 @@ def _find_workers(
     grace: float,
     is_cancelled: Callable[[], bool],
 ) -> dict[int, list[DaskWorker]]:
-    """By store the workers that have it; UsageError if one has none for too long."""
+    """Map each store ID to its Dask workers; raise UsageError if one has none after `grace`
+    seconds.
+    """
     until = time.monotonic() + grace
     pause = threading.Event()
     while True:
@@ -141,25 +142,25 @@ def _find_workers(
             store.id: [worker for worker in scheduler.workers if store.id in worker.slots]
             for store in stores
         }
-        lacking = next((store for store, own in found.items() if not own), None)
-        if lacking is None:
+        missing_store = next((store for store, own in found.items() if not own), None)
+        if missing_store is None:
             return found
         if time.monotonic() >= until or is_cancelled():
             raise UsageError(
-                f"store {lacking}: no Dask worker of {scheduler.address} can read it; "
-                f"{how_to_start(scheduler.address, lacking)}"
+                f"store {missing_store}: no Dask worker of {scheduler.address} can read it; "
+                f"{how_to_start(scheduler.address, missing_store)}"
             )
         pause.wait(_PAUSE_SECONDS)
 
 
 def _elect(sources: Sequence[RemoteSource], each: Each, minority: bool) -> dict[int, Choice] | None:
-    silent = [source for source in sources if not source.has_log]
-    if not silent:
+    without_log = [source for source in sources if not source.has_log]
+    if not without_log:
         return Election(sources, allow_minority=minority, each=each).hold()
     for source in sources:
         source.finish()
     if len(sources) > 1:
-        raise no_raft_log(silent[0].path)
+        raise no_raft_log(without_log[0].path)
     return None
 
 
@@ -171,16 +172,18 @@ def open_source(
     is_cancelled: Callable[[], bool],
     follows: Readers | None = None,
 ) -> RemoteSource:
-    """Have a worker pin a store, by an agent, and come to where those stand that it `follows`.
+    """Start an agent on a Dask worker, snapshot the store, and return it as a RemoteSource.
 
-    Raises UsageError where the worker is not to have it, or has it in another state.
+    With `follows`, bring the snapshot to the same state as that store's first agent. Raise
+    UsageError if the cluster file has no path for this worker, or if the store's state differs.
     """
     about = scheduler.ask_about(worker)
     own = store.options_on(options, worker.name, worker.host, about.host)
     if own is None:
         raise UsageError(
-            f"--cluster does not say where store {store.id} is for Dask worker {worker} on "
-            f"{about.host}; correct it, or start that worker without {RESOURCE}{store.id}"
+            f"the --cluster file has no path of store {store.id} for Dask worker {worker} on "
+            f"{about.host}; add one, or start that worker without the resource "
+            f"{RESOURCE}{store.id}"
         )
     agent = RemoteAgent(scheduler, worker, about, store.id, is_cancelled)
     try:
@@ -196,5 +199,8 @@ def open_source(
 
 
 def how_to_start(address: str, store: int) -> str:
-    """What to do about a store that no worker reads."""
-    return f"start one where the store is: dask worker {address} --resources {RESOURCE}{store}=2"
+    """Return the remedy for a store without a Dask worker, including the command to start one."""
+    return (
+        f"start a worker on the store's machine: dask worker {address} --resources "
+        f"{RESOURCE}{store}=2"
+    )

@@ -1,4 +1,4 @@
-"""A store on another machine, as the coordinator has it: an agent there, and what it told."""
+"""Access a store on another machine from the coordinator, through that machine's agent."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ Pairs = list[tuple[bytes, bytes]]
 
 
 class RemoteAgent:
-    """An agent beside a Dask worker, for one store; `writer` is its number in files' names.
+    """The coordinator's handle on one store's agent; `writer` is the agent's number in file names.
 
-    `first_worker` is the number of its first process, of those of all agents.
+    `first_worker` is the index of its first worker process among the processes of all agents.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class RemoteAgent:
         store: int,
         is_cancelled: Callable[[], bool],
     ) -> None:
-        """Have it started; the first answer tells whether it was."""
+        """Request the start of the agent; a failure to start shows in the first answer."""
         self.worker, self.store, self.host = worker, store, about.host
         self.slots = worker.slots[store]
         self.writer = self.first_worker = 0
@@ -58,7 +58,10 @@ class RemoteAgent:
     def ask(
         self, method: Callable[Concatenate[WorkerStore, _P], _T], *args: _P.args, **_: _P.kwargs
     ) -> _T:
-        """What a method of its store returns; raises what that raises, WorkerLostError."""
+        """Call a WorkerStore method on the agent, and return its result or raise its error.
+
+        Raise WorkerLostError if the Dask worker is lost.
+        """
         address, question = self.worker.address, Parcel(Question(method, args))
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
         answer: Any = self._scheduler.result(future, address, self._is_cancelled).open()
@@ -68,43 +71,43 @@ class RemoteAgent:
         return found
 
     def run(self, job: RangeJob, topic: str, token: int) -> Any:
-        """Dask's future of a job, of which is told under `topic`: see `bridge.run_job`."""
+        """Submit a job and return its Dask future; events go to `topic` (see `bridge.run_job`)."""
         return self._scheduler.submit(
             self.worker.address, self.store, bridge.run_job, self._lease, topic, token, Parcel(job)
         )
 
     def cancel(self) -> None:
-        """Have it stop what is in work, if it can be reached."""
+        """Ask the agent to stop its running jobs, if it is reachable."""
         self._scheduler.run([self.worker.address], bridge.cancel, self.place)
 
     def release(self) -> None:
-        """Let it go, without a word to it: for one that may not be there any more."""
+        """Release the agent's lease without contacting it, because it may no longer exist."""
         self._lease.release()
 
 
 def close_agents(scheduler: Scheduler, agents: Sequence[RemoteAgent]) -> None:
-    """End agents and wait for that; those that cannot be reached end when Dask sees it."""
+    """Stop agents and wait for them; unreachable agents exit when Dask drops their leases."""
     if agents and not scheduler.is_lost:
         places = [agent.place for agent in agents]
-        there = sorted({agent.worker.address for agent in agents})
-        scheduler.run(there, bridge.close, places, seconds=_CLOSING_SECONDS)
+        addresses = sorted({agent.worker.address for agent in agents})
+        scheduler.run(addresses, bridge.close, places, seconds=_CLOSING_SECONDS)
     for agent in agents:
         agent.release()
 
 
 class RemoteSource:
-    """A OpenStore, a Candidate of elections, and Records that locks are decided by.
+    """A proxy for a remote store, usable as an OpenStore, a replica Candidate and lock Records.
 
-    `has_log` is whether the store has a raft log. What else it is, is known once it is finished.
+    `has_log` is true if the store has a Raft log. The other attributes are set by `finish`.
     """
 
     lineage = None
 
     def __init__(self, agent: RemoteAgent, options: SourceOptions) -> None:
-        """Have the store pinned; raises what RaftSource raises."""
+        """Have the agent snapshot the store; errors of RaftSource propagate."""
         self.agent, self.place = agent, agent.place
-        # Warnings of another machine's key files stay there.
-        options = replace(options, warn=_say_nothing)
+        # Warnings about the remote machine's key files are not forwarded.
+        options = replace(options, warn=_ignore_warning)
         self.has_log = agent.ask(WorkerStore.open, options, agent.place)
         self._decided: list[Mapping[int, int]] = []
 
@@ -112,17 +115,21 @@ class RemoteSource:
         return self.agent.ask(WorkerStore.read)
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """What was decided is remembered."""
+        """Apply the Raft log on the agent, and remember `decided` so that other agents can repeat
+        it.
+        """
         self._decided.append(dict(decided or {}))
         return self.agent.ask(WorkerStore.apply, self._decided[-1])
 
     def finish(self) -> None:
-        """The store is ready after it. Raises SourceError for another store's."""
+        """Finish opening the store and fetch its properties; raise SourceError if its ID is
+        unexpected.
+        """
         facts = self._facts = self.agent.ask(WorkerStore.finish)
         if facts.ident.store_id != self.agent.store:
             raise SourceError(
                 f"store {self.agent.store} on {self.agent.host}: {facts.path} is store "
-                f"{facts.ident.store_id}; correct --cluster"
+                f"{facts.ident.store_id}; correct the path in the --cluster file"
             )
         self.path = Path(f"{self.agent.host}:{facts.path}")
         self.ident, self.replica_statuses = facts.ident, facts.replica_statuses
@@ -132,7 +139,7 @@ class RemoteSource:
         self.written_at = facts.written_at
 
     def follow(self, other: RemoteSource) -> None:
-        """Come to where another agent's view of the same store stands, and finish."""
+        """Repeat the Raft log decisions of another agent of the same store, and finish opening."""
         if self.has_log and other.has_log:
             self.read()
             for decided in other._decided:
@@ -160,8 +167,8 @@ class RemoteSource:
 
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
-    ) -> _Taken:
-        return _Taken(self.records(family, lower, upper))
+    ) -> _FetchedRecords:
+        return _FetchedRecords(self.records(family, lower, upper))
 
     def without(self, files: Iterable[LiveFile]) -> Path:
         return self.agent.ask(WorkerStore.without, tuple(files))
@@ -173,17 +180,17 @@ class RemoteSource:
         return self.agent.ask(WorkerStore.blocking_locks, spans, end_ts)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        raise UsageError(f"{name}: no such file goes to other machines")
+        raise UsageError(f"cannot send the file {name} to a store on another machine")
 
     def rest(self) -> None:
-        """The agent does so by itself."""
+        """Do nothing, because the agent releases its idle resources itself."""
 
     def close(self) -> None:
-        """Agents are closed together."""
+        """Do nothing, because `close_agents` stops all agents together."""
 
 
-class _Taken:
-    """Records that are there already; see `bkctl.store.scan.rocksdb_scan.Takes`."""
+class _FetchedRecords:
+    """A cursor over records that are already fetched; see `bkctl.store.scan.rocksdb_scan.Takes`."""
 
     def __init__(self, records: Pairs) -> None:
         self._records = iter(records)
@@ -193,30 +200,39 @@ class _Taken:
 
 
 def difference(own: RemoteSource, first: RemoteSource, chosen: Iterable[Choice]) -> str:
-    """Why `own` cannot be read in place of `first`, for the regions chosen there; empty if it can.
+    """Return why `own` cannot replace `first` for the `chosen` Regions, or "" if it can.
 
-    Both are the same store, pinned twice, and the same was decided of both.
+    Both are expected to be snapshots of the same store, with the same Raft log decisions applied.
     """
     if own.ident != first.ident:
-        return f"it is store {own.ident.store_id} of cluster {own.ident.cluster_id}"
+        return f"the directory holds store {own.ident.store_id} of cluster {own.ident.cluster_id}"
     if not first.has_log:
-        return "without a raft log, nobody can tell whether it is as it was"
+        return (
+            "without a Raft log, it cannot be verified that the store is unchanged since the "
+            "backup started"
+        )
     own_statuses = {each.region_id: each for each in own.replica_statuses}
     for choice in chosen:
         assert choice.best is not None
         found = own_statuses.get(choice.region_id)
-        if found is None or _where(found) != _where(choice.best.replica_status):
-            moved = "it is running, and has moved on" if own.is_live else "it is not the same"
-            return f"{moved} (region {choice.region_id} stands elsewhere by its raft log)"
+        if found is None or _replica_position(found) != _replica_position(
+            choice.best.replica_status
+        ):
+            moved = (
+                "the store is running, and has changed since the backup started"
+                if own.is_live
+                else "this copy differs from the one that the backup started with"
+            )
+            return f"{moved} (region {choice.region_id} is at a different Raft log position)"
     return ""
 
 
-def _where(status: ReplicaStatus) -> tuple[object, ...]:
+def _replica_position(status: ReplicaStatus) -> tuple[object, ...]:
     return (
         *(status.state, status.version, status.conf_ver, status.start_key, status.end_key),
         *(status.last_term, status.last_index, status.applied_to, status.trouble),
     )
 
 
-def _say_nothing(message: str) -> None:
-    """To be sent by its name."""
+def _ignore_warning(message: str) -> None:
+    """Ignore a warning; unlike a lambda, this function can be pickled."""

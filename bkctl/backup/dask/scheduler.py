@@ -1,4 +1,4 @@
-"""A Dask cluster as its client: who works there, tasks for one worker, events, who is lost.
+"""Wrap a Dask client: list workers, submit tasks to one worker, receive events and detect losses.
 
 Source: distributed's Client (`submit`, `run`, `subscribe_topic`, `scheduler_info`).
 """
@@ -31,7 +31,9 @@ _T = TypeVar("_T")
 
 
 class DaskWorker(Struct, frozen=True):
-    """A Dask worker that reads stores; `slots` are the jobs at once that it has for each."""
+    """A Dask worker that can read stores; `slots` maps each store ID to its
+    concurrent job count.
+    """
 
     address: str
     name: str
@@ -43,18 +45,18 @@ class DaskWorker(Struct, frozen=True):
 
 
 class WorkerLostError(WorkerDiedError):
-    """A Dask worker is gone, with what it had in hand."""
+    """A Dask worker was lost, together with its running tasks."""
 
 
 class Scheduler:
-    """A context manager: a connection to a scheduler, all of whose methods any thread may call.
+    """A thread-safe connection to a Dask scheduler, used as a context manager.
 
-    `present` are the addresses of all workers, as of a second ago; `workers` are those of them that
-    say which stores they can read.
+    `present` are the addresses of all workers, refreshed every second. `workers` are those that
+    declare store resources.
     """
 
     def __init__(self, address: str) -> None:
-        """Connect; UsageError where that fails. `address` is Dask's own, tcp:// or tls://."""
+        """Connect to `address` (tcp:// or tls://); raise UsageError if that fails."""
         self.address = address
         self.present: frozenset[str] = frozenset()
         self.workers: tuple[DaskWorker, ...] = ()
@@ -66,24 +68,28 @@ class Scheduler:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let it go, with all that it holds for us."""
+        """Disconnect, which releases all tasks and leases that the scheduler
+        holds for this client.
+        """
         self._ended.set()
         with contextlib.suppress(Exception), _silence():
             self._client.close(timeout=_LOOK_SECONDS * 5)
 
     @property
     def is_lost(self) -> bool:
-        """Whether the connection has broken; what the scheduler held for us is gone then."""
+        """Whether the connection has broken, in which case all tasks and leases are gone."""
         return bool(self._client.status != "running")
 
     def look(self) -> None:
-        """See which workers there are now; raises WorkerDiedError."""
+        """Refresh `present` and `workers`; raise WorkerDiedError if the
+        scheduler does not answer.
+        """
         try:
             found = self._client.scheduler_info(n_workers=-1)["workers"]
         except Exception as e:  # noqa: BLE001
             raise WorkerDiedError(
-                f"the Dask scheduler {self.address} does not answer ({type(e).__name__}); look "
-                "whether it runs"
+                f"the Dask scheduler {self.address} does not answer ({type(e).__name__}); check "
+                "that it is running"
             ) from None
         workers = []
         for address, info in found.items():
@@ -94,20 +100,23 @@ class Scheduler:
 
     def _watch(self) -> None:
         while not self._ended.wait(_LOOK_SECONDS):
-            with contextlib.suppress(WorkerDiedError):  # `is_lost` tells in time
+            with contextlib.suppress(WorkerDiedError):  # callers detect this through `is_lost`
                 self.look()
 
     def subscribe(self, handler: Callable[[Any], None]) -> str:
-        """Have `handler` told, in another thread, what is logged, pickled, for the topic returned.
+        """Create and return a topic whose events are unpickled and passed to `handler` in another
+        thread.
 
-        What a task logs is told before its future's callbacks are called.
+        A task's events are delivered before the callbacks of its future are called.
         """
         topic = f"bkctl-{uuid4().hex}"
         self._client.subscribe_topic(topic, lambda event: handler(pickle.loads(event[1])))
         return topic
 
     def submit(self, worker: str, store: int | None, function: Any, *args: Any) -> Any:
-        """A task for one worker and no other, of its resource for a store if that is given."""
+        """Submit a task to exactly one worker and return its future; it uses a slot of `store`, if
+        set.
+        """
         return self._client.submit(
             function,
             *args,
@@ -119,7 +128,9 @@ class Scheduler:
         )
 
     def result(self, future: Any, worker: str, is_cancelled: Callable[[], bool]) -> Any:
-        """A task's result; WorkerLostError once its worker is gone, CancelledError if asked to."""
+        """Wait for a task's result; raise WorkerLostError if its worker is
+        lost, or CancelledError.
+        """
         is_done = threading.Event()
         future.add_done_callback(lambda _: is_done.set())
         while not is_done.wait(_ANSWER_SECONDS):
@@ -127,7 +138,7 @@ class Scheduler:
                 future.cancel()
                 raise CancelledError(0)
             if self.is_lost or worker not in self.present:
-                raise self._lost(worker, "it is not there any more")
+                raise self._lost(worker, "the scheduler no longer lists it")
         try:
             return future.result(timeout=_CALL_SECONDS)
         except (Exception, asyncio.CancelledError) as e:  # noqa: BLE001
@@ -141,9 +152,10 @@ class Scheduler:
     def run(
         self, workers: list[str], function: Any, *args: Any, seconds: float = _CALL_SECONDS
     ) -> dict[str, Any]:
-        """Run a function in workers beside their tasks; what each of them answered, or raised.
+        """Run a function on workers outside their task queues; map each address to its result or
+        error.
 
-        None has answered where that takes longer than so many seconds.
+        Return an empty mapping if this takes longer than `seconds`.
         """
         answers = beside(
             lambda: self._client.run(function, *args, workers=workers, on_error="return")
@@ -153,25 +165,29 @@ class Scheduler:
         return {}
 
     def ask_about(self, worker: DaskWorker) -> bridge.About:
-        """What a worker is; UsageError for one that runs another bkctl."""
+        """Return a worker's versions and host; raise UsageError unless it runs
+        this bkctl version.
+        """
         answer = self.run([worker.address], bridge.about).get(worker.address)
         if isinstance(answer, ModuleNotFoundError | AttributeError):
             raise UsageError(
-                f"Dask worker {worker}: there is no bkctl {__version__} ({answer}); install "
+                f"Dask worker {worker}: bkctl {__version__} is not installed ({answer}); install "
                 "it there from a checkout of that version: pip install '.[dask]'"
             )
         if not isinstance(answer, bridge.About):
             raise BkctlError(f"Dask worker {worker} does not answer")
         if answer.version != __version__:
             raise UsageError(
-                f"Dask worker {worker} runs bkctl {answer.version}, this is {__version__}; "
-                "install the same everywhere"
+                f"Dask worker {worker} runs bkctl {answer.version}, but this machine runs "
+                f"{__version__}; install the same version on all machines"
             )
         return answer
 
 
 def beside(call: Callable[[], _T]) -> futures.Future[_T]:
-    """Call in a thread of its own, for which nobody has to wait in the end."""
+    """Run `call` in a daemon thread, which does not delay exit, and return a
+    future for its result.
+    """
     future: futures.Future[_T] = futures.Future()
 
     def run() -> None:
@@ -185,9 +201,10 @@ def beside(call: Callable[[], _T]) -> futures.Future[_T]:
 
 
 def _slots(resources: Mapping[str, float], threads: int) -> dict[int, int]:
-    """By store the jobs at once: no more than the worker has threads, each of which waits for one.
+    """Map store ID to a Dask worker's concurrent job count, limited by its number of threads.
 
-    Resources are counts that a worker is started with: `--resources store-4=2`.
+    Each job occupies one thread. The counts come from the worker's resources: `--resources
+    store-4=2`.
     """
     return {
         int(name.removeprefix(RESOURCE)): max(1, min(int(count), threads))
@@ -200,7 +217,7 @@ def _connected(address: str) -> Any:
     try:
         import dask
 
-        # Set before distributed is loaded, which makes its loggers then.
+        # Set this before importing distributed, which creates its loggers on import.
         dask.config.set({"logging.distributed": "critical"})
         import distributed
     except ImportError:
@@ -217,7 +234,7 @@ def _connected(address: str) -> Any:
         )
 
     try:
-        # What is no scheduler may say nothing, or half of something, for ever.
+        # A server that is not a scheduler may never answer, or never finish its answer.
         return beside(connect).result(_CONNECT_SECONDS + _LOOK_SECONDS)
     except futures.TimeoutError:
         reason = f"no answer in {_CONNECT_SECONDS:.0f} s"

@@ -1,4 +1,6 @@
-"""A store as the agent on its machine has it: answers what is asked of it, and fits jobs to it."""
+"""Hold a store open in its remote agent, answer the coordinator's requests, and
+adapt jobs to it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class RemoteStoreFacts(Struct, frozen=True):
-    """What a store that is ready says of itself; see `bkctl.cluster.open_store.OpenStore`."""
+    """The properties of an opened remote store; see `bkctl.cluster.open_store.OpenStore`."""
 
     ident: StoreIdent
     path: Path
@@ -44,7 +46,7 @@ class RemoteStoreFacts(Struct, frozen=True):
 
 
 class WorkerStore:
-    """Nothing can be asked before `open`; its methods raise BkctlError."""
+    """The store that an agent serves. Call `open` first; methods raise BkctlError."""
 
     _source: RaftSource
     _replaying: AbstractContextManager[RaftReplayer | None]
@@ -58,9 +60,9 @@ class WorkerStore:
         self._tasks: tuple[BackupTask, BackupTask] | None = None
 
     def open(self, options: SourceOptions, place: str) -> bool:
-        """Pin the store, whose logs are then applied as told; whether it has a raft log.
+        """Snapshot the store, and return whether it has a Raft log to apply with `apply`.
 
-        `place` is the agent's, as it is known to the coordinator.
+        `place` is the identifier by which the coordinator knows this agent.
         """
         self._place = place
         self._source = RaftSource(options, self._is_cancelled, is_led=True)
@@ -70,7 +72,7 @@ class WorkerStore:
         return self._replayer is not None
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        """Only for a store that has a raft log."""
+        """Return the store's identity and replica statuses; the store must have a Raft log."""
         assert self._replayer is not None
         return self._replayer.read()
 
@@ -79,7 +81,7 @@ class WorkerStore:
         return self._replayer.apply(decided)
 
     def finish(self) -> RemoteStoreFacts:
-        """The store is ready after it."""
+        """Finish applying the Raft log and opening the store, and return the store's properties."""
         source = self._source
         if self._replayer is not None:
             self._replayer.finish()
@@ -118,7 +120,7 @@ class WorkerStore:
     def blocking_locks(
         self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
     ) -> list[tuple[bytes, bytes]]:
-        """The locks in spans of data keys that block a snapshot: data keys and values."""
+        """Return (data key, value) of the locks within `spans` that block a read at `end_ts`."""
         return [
             (data_key, value)
             for span in spans
@@ -127,7 +129,9 @@ class WorkerStore:
         ]
 
     def localise(self, job: RangeJob) -> RangeJob:
-        """The job with all that is this machine's own: the view, places for files, limits."""
+        """Return the job with this machine's store snapshot, staging directory
+        and rate limit file.
+        """
         if self._tasks is None or self._tasks[0] != job.task:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)
         return structs.replace(job, task=self._tasks[1])
@@ -137,7 +141,7 @@ class WorkerStore:
         source.rest()
         view = task.views[number]
         if view.place != self._place:
-            # Made for another agent: the ranges are as well read where no file is left out.
+            # The task refers to another agent's snapshot; this agent's full snapshot is equivalent.
             view = structs.replace(
                 view, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
             )
@@ -163,5 +167,5 @@ class WorkerStore:
         )
 
     def close(self) -> None:
-        """Let the store go, with all folders."""
+        """Close the store, and remove its snapshot and staging directories."""
         self._held.close()

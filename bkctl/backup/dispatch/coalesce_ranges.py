@@ -1,7 +1,7 @@
-"""Joins small ranges that are neighbours, so that they share a scan, files and a record.
+"""Join small adjacent ranges, so that they share one scan, one set of files and one checkpoint.
 
-What a file costs, here, in a bucket and when it is restored, does not depend on its size: twenty
-thousand regions of a few rows each are better kept in a few files.
+Each file has a fixed cost during backup, in object storage and during restore. Twenty thousand
+Regions with a few rows each are therefore better stored in a few files.
 
     ranges    |a|b|c|d|    large    |e|f|   |g|h|i|j|
     joined    |---|---|             |---|   |---|---|
@@ -23,15 +23,16 @@ _PIECES_PER_JOB = 4
 
 
 class JoinedRange(BackupRange, frozen=True, gc=False):
-    """Neighbours that are backed up as one range; its region is the first one's."""
+    """Adjacent ranges that are backed up as one range, under the Region of the first."""
 
     members: tuple[BackupRange, ...] = ()
 
 
 def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupRange]:
-    """The same keys in fewer ranges, where there are many small ones; in their order.
+    """Join small adjacent ranges if there are many, and return all ranges in their original order.
 
-    `sizes` tells of the store's files. Enough pieces stay for all jobs to be busy to the end.
+    `sizes` estimates range sizes from the store's files. Enough ranges remain to keep all `jobs`
+    busy.
     """
     most = len(ranges) // max(_MIN_PIECES, jobs * _PIECES_PER_JOB)
     if most < 2:
@@ -40,12 +41,12 @@ def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupR
 
 
 def members_of(brange: BackupRange) -> tuple[BackupRange, ...]:
-    """The ranges of the plan, or parts of one, that a range stands for."""
+    """Return the members of a joined range, or a tuple of just the range if it is not joined."""
     return brange.members if isinstance(brange, JoinedRange) else (brange,)
 
 
 def as_one(brange: BackupRange) -> BackupRange:
-    """A range as workers need it: without its members."""
+    """Return the range without its list of members, which workers do not need."""
     if not isinstance(brange, JoinedRange):
         return brange
     return BackupRange(*(getattr(brange, name) for name in BackupRange.__struct_fields__))
@@ -67,19 +68,19 @@ def _groups(ranges: Iterable[BackupRange], sizes: Sizes, most: int) -> Iterator[
 
 
 def _is_next(brange: BackupRange, other: BackupRange) -> bool:
-    """Whether another range begins where one ends, and may share a file with it."""
-    # Some have a hash to be held against, or in a part of a backup a state of their own.
+    """Return whether `other` starts where `brange` ends and may share a file with it."""
+    # Keep ranges separate that have a digest to compare, or a replica state (per-store backups).
     return (
         not (brange.content or other.content)
         and brange.as_of == other.as_of
         and len(brange.as_of) <= 1
         and brange.end_key == other.start_key
-        and _manner(brange) == _manner(other)
+        and _read_mode(brange) == _read_mode(other)
     )
 
 
-def _manner(brange: BackupRange) -> tuple[int, bool, bool]:
-    """How a range is read."""
+def _read_mode(brange: BackupRange) -> tuple[int, bool, bool]:
+    """Return the range's store index, and whether it is read in full or compared with the base."""
     return brange.view, brange.takes_all, brange.is_compared
 
 
@@ -106,7 +107,9 @@ def _joined(group: Sequence[BackupRange]) -> BackupRange:
 
 
 def _sum(group: Iterable[BackupRange], estimate: str) -> int | None:
-    """The sum of the regions' estimates; None if one has none."""
+    """Sum the attribute `estimate` over the ranges' Regions; return None if any
+    value is missing.
+    """
     of_region = attrgetter(estimate)
     found: list[int | None] = [of_region(brange.region) for brange in group]
     return None if None in found else sum(each or 0 for each in found)

@@ -1,7 +1,7 @@
-"""Runs a plan's ranges: workers take the next few ranges whenever they are free.
+"""Dispatch a plan's ranges to workers as they become free, and collect the results.
 
-Each worker takes `batch_size` ranges from the shared progress, or more small ones, backs them up,
-says how each went, and comes back for more until there are none.
+Each worker takes `batch_size` ranges (more if they are small), backs them up, reports the result of
+each, and takes more until none are left.
 """
 
 from __future__ import annotations
@@ -39,22 +39,22 @@ DEFAULT_BATCH_SIZE = 8
 _POLL_SECONDS = 0.5
 _MAX_DISPATCHES = 3
 _SHARES = 2
-# Small ranges go out by more than a batch: so many at most, of so many bytes in all.
+# Limits on the count and total bytes of a batch that is extended with small ranges.
 _MOST_SMALL = 512
 _SMALL_BYTES = 16 << 20
 
 
 class Forward(Protocol):
-    """Hands out the next ranges, at most `limit`; none when there are no more."""
+    """A source of the ranges that are still to be backed up."""
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """The next ranges."""
+        """Return up to `limit` further ranges, or an empty list if none are left."""
 
 
 class FairShares:
-    """Hands out ranges in order: fewer towards the end, so that no worker has many left alone.
+    """A range queue whose batches shrink towards the end, so that workers finish at the same time.
 
-    Those that go out together are of one view, for which the executor has room.
+    All ranges of a batch belong to one store, for which the executor has a free slot.
     """
 
     def __init__(
@@ -63,16 +63,18 @@ class FairShares:
         executor: Executor,
         size_of: Callable[[BackupRange], int] | None = None,
     ) -> None:
-        """`size_of` tells about how many bytes a range has, so that small ones go out by more."""
+        """Queue the ranges; `size_of` estimates a range's bytes, allowing larger batches of small
+        ones.
+        """
         self._executor, self._size_of = executor, size_of
         self._left: dict[int, deque[BackupRange]] = {}
         for brange in ranges:
             self._left.setdefault(brange.view, deque()).append(brange)
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """The next ranges, at most `limit` but for small ones.
+        """Return the next batch: up to `limit` ranges, or more if they are small.
 
-        None when there are no more, or no room for them.
+        Return an empty list if no ranges are left or the executor has no free slot for them.
         """
         for view, left in self._left.items():
             if left and self._executor.room_in(view):
@@ -90,12 +92,12 @@ class FairShares:
 
 
 class RunResult(Struct):
-    """What a run came to: files of the ranges that are done, and the failures.
+    """The result of a run: the files of the finished ranges, and the failures.
 
-    `unchanged` are the raw user keys of ranges that are done without a file, as the base has all of
-    them, `in_full` those of ranges that needed no base, `contents` tell what ranges show. With
-    `has_losses`, workers died: files of theirs may be there that are no one's. `lost` are keys that
-    were given up, for damage. `newest_ts` is the newest commit that was seen.
+    `unchanged` are the raw user key ranges that needed no file because they match the base backup.
+    `in_full` are those backed up in full, and `contents` are the ranges' content digests.
+    `has_losses` means that workers died and may have left unreferenced files. `lost` are the keys
+    omitted because of corruption. `newest_ts` is the newest commit timestamp seen.
     """
 
     done: int = 0
@@ -112,8 +114,8 @@ class RunResult(Struct):
     newest_ts: int = 0
 
 
-class _Open:
-    """A range that is handed out and has not ended."""
+class _PendingRange:
+    """A range that was sent to a worker and has neither finished nor failed."""
 
     __slots__ = ("backup_range", "dispatches", "started")
 
@@ -124,7 +126,9 @@ class _Open:
 
 
 class BackupRun:
-    """One pass over a progress; `run` drives the pool until every range has ended."""
+    """One pass over a queue of ranges; `run` drives the worker pool until all have finished or
+    failed.
+    """
 
     def __init__(
         self,
@@ -140,14 +144,14 @@ class BackupRun:
         self._listener = listener
         self._batch_size = batch_size
         self._is_cancelled = is_cancelled
-        self._open: dict[int, _Open] = {}
+        self._open: dict[int, _PendingRange] = {}
         self._next_number = 0
         self._result = RunResult()
 
     def run(self) -> RunResult:
-        """Back up all ranges; errors of single ranges are in the result.
+        """Back up all ranges, and return their files and failures.
 
-        When `is_cancelled` turns true, running ranges stop before their next batch of entries.
+        When `is_cancelled` becomes true, running ranges stop before their next batch of entries.
         """
         while True:
             if self._is_cancelled() and not self._result.cancelled:
@@ -169,7 +173,7 @@ class BackupRun:
         numbers = range(self._next_number, self._next_number + len(ranges))
         self._next_number += len(ranges)
         for number, backup_range in zip(numbers, ranges, strict=True):
-            self._open[number] = _Open(backup_range)
+            self._open[number] = _PendingRange(backup_range)
         self._submit(list(numbers))
 
     def _submit(self, numbers: list[int]) -> None:
@@ -185,53 +189,64 @@ class BackupRun:
 
     def _handle(self, event: PoolEvent) -> None:
         if isinstance(event, JobLost):
-            self._lost(event)
+            self._handle_lost_job(event)
         elif isinstance(event, JobDone):
             if not self._result.cancelled:
                 for number in self._unfinished(event.job):
-                    self._fail(event.worker, number, "other", "the worker left the range out")
+                    self._fail(
+                        event.worker,
+                        number,
+                        "other",
+                        ("the worker finished its job without reporting a result for this range"),
+                    )
         elif isinstance(event.event, RangesEnded):
             self._result.newest_ts = max(self._result.newest_ts, event.event.newest_ts)
             for end in event.event.ends:
-                self._told(event.worker, end)
+                self._handle_range_event(event.worker, end)
         else:
-            self._told(event.worker, event.event)
+            self._handle_range_event(event.worker, event.event)
 
-    def _told(self, worker: int, told: RangeEvent) -> None:
-        if isinstance(told, RangeStarted):
-            self._open[told.number].started = True
-            self._listener.range_started(worker, self._open[told.number].backup_range)
-        elif isinstance(told, RangeAdvanced):
-            self._listener.advanced(worker, told.kvs, told.plain_bytes)
-        elif isinstance(told, RangeDone):
-            self._done(worker, told)
-        elif isinstance(told, RangeFailed):
-            self._fail(worker, told.number, told.kind, told.message, told.raw_key)
-        elif isinstance(told, StorageUsed):
-            self._listener.storage_used(told.counts)
+    def _handle_range_event(self, worker: int, range_event: RangeEvent) -> None:
+        if isinstance(range_event, RangeStarted):
+            self._open[range_event.number].started = True
+            self._listener.range_started(worker, self._open[range_event.number].backup_range)
+        elif isinstance(range_event, RangeAdvanced):
+            self._listener.advanced(worker, range_event.kvs, range_event.plain_bytes)
+        elif isinstance(range_event, RangeDone):
+            self._done(worker, range_event)
+        elif isinstance(range_event, RangeFailed):
+            self._fail(
+                worker,
+                range_event.number,
+                range_event.kind,
+                range_event.message,
+                range_event.raw_key,
+            )
+        elif isinstance(range_event, StorageUsed):
+            self._listener.storage_used(range_event.counts)
 
-    def _done(self, worker: int, told: RangeDone) -> None:
-        backup_range = self._open.pop(told.number).backup_range
+    def _done(self, worker: int, range_event: RangeDone) -> None:
+        backup_range = self._open.pop(range_event.number).backup_range
         self._result.done += 1
         self._result.done_ranges.append(backup_range)
-        self._result.files += told.files
-        if backup_range.takes_all and not told.is_unchanged:
+        self._result.files += range_event.files
+        if backup_range.takes_all and not range_event.is_unchanged:
             keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
             self._result.in_full.append(keys)
-        if told.is_unchanged:
+        if range_event.is_unchanged:
             keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
             self._result.unchanged.append(keys)
-        if told.content:
+        if range_event.content:
             keys = KeyRange(backup_range.raw_start_key, backup_range.raw_end_key)
-            self._result.contents.append(Content(keys, told.content))
-        self._result.decided_locks += told.decided_locks
+            self._result.contents.append(Content(keys, range_event.content))
+        self._result.decided_locks += range_event.decided_locks
         done = DoneRange(
             backup_range,
-            sum(file.total_kvs for file in told.files),
-            sum(file.total_bytes for file in told.files),
-            sum(file.size for file in told.files),
-            told.files,
-            told.seconds,
+            sum(file.total_kvs for file in range_event.files),
+            sum(file.total_bytes for file in range_event.files),
+            sum(file.size for file in range_event.files),
+            range_event.files,
+            range_event.seconds,
             len(members_of(backup_range)),
         )
         self._listener.range_done(worker, done)
@@ -244,30 +259,30 @@ class BackupRun:
             self._submit_new([replace(members[0], takes_all=True, is_compared=False)])
             return
         if len(members) > 1 and kind != "storage" and not self._result.cancelled:
-            # Only some of them have to fail.
+            # Retry the members separately, so that only the affected ones fail.
             self._submit_new(members)
             return
         for backup_range in members:
             self._result.failures.append(RangeFailure(backup_range, kind, message, raw_key))
             self._listener.range_failed(worker, backup_range, kind, message)
 
-    def _lost(self, lost: JobLost) -> None:
-        """A worker died: the range it had in work fails, the others go to another.
+    def _handle_lost_job(self, lost: JobLost) -> None:
+        """Handle a worker's death: fail the range it was scanning, and resubmit its other ranges.
 
-        Files of those may have been on their way.
+        Files of the resubmitted ranges may already have been in flight.
         """
         self._result.has_losses = True
         if self._is_cancelled():
-            # What stops a service sends its signal to all of its processes.
+            # A service manager sends its stop signal to all processes, including the workers.
             return
         again = []
         unfinished = self._unfinished(lost.job)
-        at_hand = [number for number in unfinished if self._open[number].started][-1:]
+        in_progress = [number for number in unfinished if self._open[number].started][-1:]
         for number in unfinished:
-            is_tried = lost.again is Again.ALL or number not in at_hand
+            may_retry = lost.again is Again.ALL or number not in in_progress
             if lost.again is Again.NOTHING:
                 self._fail(lost.worker, number, "other", lost.reason)
-            elif not is_tried or self._open[number].dispatches >= _MAX_DISPATCHES:
+            elif not may_retry or self._open[number].dispatches >= _MAX_DISPATCHES:
                 self._fail(lost.worker, number, "other", f"the worker process died: {lost.reason}")
             else:
                 self._open[number].started = False

@@ -1,7 +1,7 @@
-"""Who runs the ranges of a backup: worker processes of this machine, or those of many.
+"""Define the interface to the workers of a backup, whether local or on several machines.
 
-What is here is all that a backup knows of them. Stores are opened where they are, ranges are read
-where their store is (`View.place`), and what is told of them comes back as events.
+Stores are opened, and ranges are read, on the machine that has the store
+(`StoreSnapshotRef.place`). Results come back as events.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from bkctl.store.open_store import SourceOptions
 
 
 class Runner(Protocol):
-    """Runs jobs; see `bkctl.process.pool.WorkerPool`, which is one."""
+    """An interface for running jobs, implemented by `bkctl.process.pool.WorkerPool`."""
 
     @property
     def busy(self) -> bool:
@@ -27,20 +27,20 @@ class Runner(Protocol):
 
     @property
     def free(self) -> int:
-        """How many more jobs could start at once."""
+        """The number of further jobs that could start immediately."""
 
     def submit(self, job: Any) -> None:
         """Queue a job; it starts when a worker is free. It ends in JobDone or JobLost."""
 
     def cancel(self) -> None:
-        """Tell running jobs to stop soon, and forget the queued ones."""
+        """Ask running jobs to stop, and discard the queued ones."""
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
-        """What has happened, once something has or `timeout` seconds have passed."""
+        """Wait up to `timeout` seconds for events, and return those that occurred."""
 
 
 class Executor(Runner, Protocol):
-    """Opens stores, and runs RangeJobs: each of ranges of one view, whose number it has."""
+    """An interface for opening stores and running RangeJobs, each with the ranges of one store."""
 
     def open_stores(
         self,
@@ -50,21 +50,26 @@ class Executor(Runner, Protocol):
         chooses: bool,
         allow_minority: bool,
     ) -> Stores:
-        """Pin stores as one cluster, and apply their logs; any that forgot files is refused."""
+        """Snapshot the stores of one cluster and apply their Raft logs.
+
+        A store with data in SST files that its MANIFEST does not list is rejected.
+        """
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
     ) -> Changes:
-        """Where in these ranges a store's files can have commits of the window."""
+        """Find the ranges and SST files of a store that can have commits in (start_ts, end_ts]."""
 
     def jobs_in(self, view: int) -> int:
-        """How many jobs with ranges of a view can run at once, at least 1."""
+        """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
 
     def room_in(self, view: int) -> int:
-        """How many more of them could start; at least 1 where there is none at all."""
+        """Return how many more jobs could start for that store; at least 1 if it has no job."""
 
     def staff(self, parts: int) -> int:
-        """Make ready for work of so many parts; how many jobs run at once then."""
+        """Prepare workers for `parts` ranges, and return the number of jobs
+        that run concurrently.
+        """
 
     def route_locks(
         self,
@@ -73,10 +78,12 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """The task with what is needed to decide the locks in ranges; or decide them now.
+        """Return the task with the data needed to resolve the locks in `ranges`, or resolve them
+        now.
 
-        `routes` say where keys count; they are given where the cluster is dead.
+        `routes` map keys to the stores with their selected replicas. They are passed only if the
+        cluster is offline.
         """
 
     def dismiss(self) -> None:
-        """Say that no jobs will come any more, and do not wait for what that leads to."""
+        """Let the workers exit because no more jobs will be submitted, without waiting for them."""

@@ -1,4 +1,4 @@
-"""Runs a backup's ranges in processes of this machine, which start ahead of their work."""
+"""Run a backup's ranges in local worker processes, which are started in advance."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from bkctl.store.open_store import SourceOptions
 
 
 def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Run a RangeJob in a worker; what a worker needs is loaded in workers only."""
+    """Run a RangeJob in a worker process, importing the worker's modules only there."""
     from bkctl.backup.worker.main import begin_job
 
     return begin_job(job, emit, cancelled)
 
 
 def range_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
-    """A pool of `count` workers that start now; none is left at the end of the block."""
+    """Return a context manager that starts `count` workers immediately and stops them on exit."""
     return started_pool(count, run_range_job, "bkctl.backup.worker.main")
 
 
 class LocalExecutor:
-    """An Executor: stores are those of this machine, any worker reads any of them."""
+    """An Executor for stores on this machine; any worker can read any store."""
 
     def __init__(self, pool: WorkerPool, jobs: int, elect: Elect | None = None) -> None:
-        """`jobs` is how many are to run at once; see LocalStores for `elect`."""
+        """Use `pool` for up to `jobs` concurrent jobs; see LocalStores for `elect`."""
         self.pool = pool
         self._jobs = jobs
         self._elect = elect
 
     def electing(self, elect: Elect) -> LocalExecutor:
-        """The same workers, for a store that takes part in an election held elsewhere."""
+        """Return an executor with the same workers that delegates replica selection to `elect`."""
         return LocalExecutor(self.pool, self._jobs, elect)
 
     @property
@@ -110,10 +110,10 @@ class LocalExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Workers decide locks themselves, by all views."""
+        """Write the key routes to a file, so that workers can resolve locks across all stores."""
         if routes is None:
             return task
-        # Keys of an encrypted store are in no plain file.
+        # Keys of an encrypted store must not be written to a plaintext file.
         keeper = next((source for source in stores.sources if source.is_encrypted), stores.first)
         return replace(task, routes=keeper.add_file(ROUTES, encode_routes(routes)))
 
@@ -123,6 +123,6 @@ class LocalExecutor:
 
 @contextlib.contextmanager
 def backup_workers(count: int) -> Iterator[LocalExecutor]:
-    """Processes that start now; none is left at the end of the block."""
+    """Start `count` worker processes, yield an executor for them, and stop them on exit."""
     with range_workers(count) as pool:
         yield LocalExecutor(pool, count)

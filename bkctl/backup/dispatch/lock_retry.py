@@ -1,7 +1,7 @@
-"""Waits for locks: ranges that failed on them are tried again, each time in a fresh view.
+"""Retry ranges that failed on transaction locks, each time with a new store snapshot.
 
-The snapshot stays that of the backup's timestamp. A view taken later shows the same of it, and in
-addition how transactions have ended that were open before.
+The backup timestamp does not change. A later store snapshot has the same data at that timestamp,
+plus the outcome of the transactions that were still open before.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ _POLL_SECONDS = 0.2
 LOCKED = "key_is_locked"
 
 Again = Callable[[list[BackupRange]], RunResult]
-"""Backs up these ranges from a fresh view."""
+"""A function that backs up ranges from a new store snapshot."""
 EndLocks = Callable[[list[RangeFailure]], tuple[list[RangeFailure], list[RangeFailure]]]
-"""Ends the locks that ranges failed on as far as it can: those that stay locked, and the others."""
+"""A function that tries to resolve the locks of failed ranges; returns (still
+locked, retryable).
+"""
 
 
 class Timeout(Struct, frozen=True):
-    """How long to wait for locks in all, in seconds; `clock` and `pause` are time's own."""
+    """The total time to wait for locks, in seconds, with the clock and sleep functions to use."""
 
     seconds: float
     clock: Callable[[], float] = time.monotonic
@@ -41,9 +43,10 @@ def wait_for_locks(
     end: EndLocks = lambda locked: ([], locked),
     pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
 ) -> RunResult:
-    """Try what failed on locks again until nothing does, or the time is up; the whole result.
+    """Retry locked ranges until none is locked or the timeout expires; return the merged result.
 
-    With `end` only what it says may be free. `pauses` are the first and the longest, in seconds.
+    Only the ranges that `end` returns as retryable are retried. `pauses` are the first and the
+    longest pause between attempts, in seconds.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []
@@ -65,14 +68,14 @@ def wait_for_locks(
 
 
 def pause_for(seconds: float, timeout: Timeout, is_cancelled: Callable[[], bool]) -> None:
-    """Let so many seconds go by, or those until `is_cancelled`."""
+    """Sleep for `seconds`, or until `is_cancelled` returns true."""
     until = timeout.clock() + seconds
     while (left := until - timeout.clock()) > 0 and not is_cancelled():
         timeout.pause(min(left, _POLL_SECONDS))
 
 
 def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) -> RunResult:
-    """What two runs came to: the second did again what failed in the first, but for `kept`."""
+    """Merge the results of a run and its retry; `kept` are the failures that were not retried."""
     return RunResult(
         before.done + after.done,
         before.done_ranges + after.done_ranges,

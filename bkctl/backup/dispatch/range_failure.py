@@ -1,4 +1,4 @@
-"""What is told of a range that was not backed up: the plan refused it, or it failed in the run."""
+"""Describe a range that was not backed up, because planning refused it or its scan failed."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from bkctl.regions.plan import BackupRange
 
 
 class RangeFailure(Struct, frozen=True):
-    """A range that failed, and why; `kind` is one of `bkctl.errors.KINDS`.
+    """A failed range and its error; `kind` is one of `bkctl.errors.KINDS`.
 
-    `raw_key` is the user key that it failed on, None where that is not known to be a single one.
+    `raw_key` is the user key that caused the failure, or None if no single key is known.
     """
 
     backup_range: BackupRange

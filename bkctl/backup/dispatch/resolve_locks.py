@@ -1,8 +1,8 @@
-"""Has a living cluster end the transactions that locked ranges wait for, and reads those again.
+"""Ask a running cluster to resolve the locks that block ranges, and read those ranges again.
 
-What the cluster answers is not taken for what this store holds: a range counts only once a fresh
-view shows it without the locks, and so with what they were resolved to, which TiKV writes in one
-step. A transaction that is alive is left alone; its range stays failed.
+The cluster's answer is not assumed to be applied on this store. A range succeeds only when a new
+store snapshot no longer has the locks; it then also has their outcome, which TiKV writes
+atomically. Live transactions are left alone, and their ranges remain failed.
 """
 
 from __future__ import annotations
@@ -33,11 +33,13 @@ _POLL_SECONDS = 0.2
 _PD_SECONDS = 10.0
 
 Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
-"""Has the cluster end what each range waits for; None for a range that nothing keeps any more."""
+"""A function that asks the cluster to resolve each range's locks; None marks an unblocked range."""
 
 
 class LivingCluster(Struct, frozen=True):
-    """Where PD is (HOST:PORT or URLs, separated by commas), and how it is spoken to."""
+    """The PD addresses of a running cluster (comma-separated HOST:PORT or URLs) and its TLS
+    settings.
+    """
 
     pd: str
     tls: Tls | None = None
@@ -50,10 +52,11 @@ def resolve_locks(
     is_cancelled: Callable[[], bool],
     timeout: Timeout | None = None,
 ) -> RunResult:
-    """Read what failed on locks again as far as the cluster has ended their transactions.
+    """Have the cluster resolve the locks of failed ranges, retry them, and return the merged
+    result.
 
-    A store that follows others may show that later; it is looked at again until `timeout` ends,
-    by default after a minute. The whole result is returned.
+    A follower may apply the resolution later, so ranges are retried until `timeout` expires, by
+    default after one minute.
     """
     timeout = timeout or Timeout(_APPLY_SECONDS)
     end = partial(end_locks, ask=ask)
@@ -63,25 +66,29 @@ def resolve_locks(
 def end_locks(
     locked: Sequence[RangeFailure], ask: Ask
 ) -> tuple[list[RangeFailure], list[RangeFailure]]:
-    """Have the cluster end what ranges wait for: those that stay locked, and the others."""
+    """Have the cluster resolve the ranges' locks; return the still locked and the retryable
+    failures.
+    """
     answers = ask(locked)
     free = [
-        _not_shown(each) for each, answer in zip(locked, answers, strict=True) if answer is None
+        _mark_not_yet_applied(each)
+        for each, answer in zip(locked, answers, strict=True)
+        if answer is None
     ]
     return [answer for answer in answers if answer is not None], free
 
 
-def _not_shown(failure: RangeFailure) -> RangeFailure:
+def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
     message = failure.message.removesuffix(WHAT_TO_DO)
-    message += "; the cluster has resolved it, which this store does not show yet"
+    message += "; the cluster has resolved the lock, but this store has not applied that yet"
     return replace(failure, message=message)
 
 
 class AskCluster(Struct, frozen=True):
-    """An `Ask` of the cluster that the store belongs to, for a snapshot at `end_ts`.
+    """An `Ask` that resolves locks up to `end_ts` through the store's cluster.
 
-    `notify` is told of how many transactions it resolved locks. Where it cannot be asked, ranges
-    stay as they are, and say why.
+    `notify` receives the number of resolved transactions. If the cluster cannot be reached, the
+    ranges remain failed and the reason is added to their messages.
     """
 
     cluster: LivingCluster
@@ -98,24 +105,26 @@ class AskCluster(Struct, frozen=True):
                 if resolver.ended:
                     what = "transaction" if resolver.ended == 1 else "transactions"
                     self.notify(
-                        f"the cluster resolved the locks of {resolver.ended} {what} left by clients"
+                        f"the cluster resolved the locks of {resolver.ended} {what} abandoned by "
+                        "clients"
                     )
                 return answers
         except BkctlError as e:
-            return [_unasked(failure, e) for failure in locked]
+            return [_with_cluster_error(failure, e) for failure in locked]
 
     def _ask(self, resolver: LockResolver, failure: RangeFailure) -> RangeFailure | None:
         brange = failure.backup_range
         try:
             stays = resolver.resolve(brange.raw_start_key, brange.raw_end_key, self.end_ts)
         except ClusterError as e:
-            return _unasked(failure, e)
+            return _with_cluster_error(failure, e)
         if stays is None:
             return None
         message = (
-            f"key is locked: key {stays.key.hex().upper()}, primary {stays.primary.hex().upper()}, "
-            f"start_ts {stays.start_ts}; {stays.why}; wait for its end with --wait-locks, or back "
-            "up at an --end-ts below start_ts"
+            f"key is locked: key {stays.key.hex().upper()}, primary "
+            f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; use "
+            "--wait-locks to wait for the transaction, or back up with an --end-ts earlier than "
+            "its start_ts"
         )
         return replace(failure, message=message)
 
@@ -127,24 +136,24 @@ class AskCluster(Struct, frozen=True):
 
         with (
             PdClient(self.cluster.pd, self.cluster.tls, seconds=_PD_SECONDS) as pd,
-            _ending_with(self.is_cancelled, pd),
+            _abort_on_cancel(self.is_cancelled, pd),
         ):
             if pd.cluster_id != self.cluster_id:
                 raise ClusterError(
-                    f"--pd {self.cluster.pd} is of cluster {pd.cluster_id}, the store of cluster "
-                    f"{self.cluster_id}"
+                    f"--pd {self.cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
+                    f"belongs to cluster {self.cluster_id}"
                 )
             yield LockResolver(StoreClient(pd, self.api_version))
 
 
-def _unasked(failure: RangeFailure, error: BkctlError) -> RangeFailure:
+def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
     message = failure.message.removesuffix(WHAT_TO_DO)
-    return replace(failure, message=f"{message}; the cluster did not resolve it: {error}")
+    return replace(failure, message=f"{message}; the cluster did not resolve the lock: {error}")
 
 
 @contextlib.contextmanager
-def _ending_with(is_cancelled: Callable[[], bool], pd: PdClient) -> Iterator[None]:
-    """Within the block, whoever waits for the cluster gives up once `is_cancelled`."""
+def _abort_on_cancel(is_cancelled: Callable[[], bool], pd: PdClient) -> Iterator[None]:
+    """Abort requests to the cluster within the block as soon as `is_cancelled` returns true."""
     over = threading.Event()
 
     def watch() -> None:

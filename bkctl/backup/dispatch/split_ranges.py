@@ -1,7 +1,7 @@
-"""Splits ranges that are large, so that all workers stay busy to the end.
+"""Split large ranges, so that all workers stay busy until the end of the backup.
 
-The cuts are keys at which the store's own files begin: their sizes tell how much lies between, and
-nothing has to be read for it. The pieces of a range tile it exactly; each has files of its own.
+The split keys are the first keys of the store's SST files, whose sizes estimate the data in between
+without reading anything. The pieces cover the range exactly, and each gets its own files.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ def balance(
     min_piece_size: int = MIN_PIECE_SIZE,
     blobs: Sequence[BlobFileMeta] = (),
 ) -> list[BackupRange]:
-    """Cut those of `ranges` that hold more than their share of the files' bytes.
+    """Return the ranges, with those that exceed a fair share of the total bytes split into pieces.
 
-    `files` are those that are scanned, `blobs` those with values beside them. Ranges that are not
-    large, or known by their content, stay as they are, and all of them if there is one job.
+    `files` are the SST files to scan, and `blobs` their Titan blob files. Ranges with a content
+    digest are not split, and nothing is split if there is only one job.
     """
     ranges = list(ranges)
     if jobs < 2:
@@ -44,20 +44,20 @@ def balance(
     pieces: list[BackupRange] = []
     left = sum(inside)
     for brange, size in zip(ranges, inside, strict=True):
-        # Towards the end they get smaller: while one worker is at the last, the others wait.
+        # Pieces get smaller towards the end, because the other workers idle during the last one.
         own_share = min(share, max(min_piece_size, left // (jobs * _LAST_PIECES_PER_JOB)))
         left -= size
-        # What a hash is of cannot be cut without losing it.
+        # Splitting a range would invalidate its content digest.
         count = 1 if brange.content else size // own_share
         pieces += _split(brange, sizes, size / count) if count > 1 else [brange]
     return pieces
 
 
 class Sizes:
-    """The files' bytes along the keys, each file's counted where it begins.
+    """A size estimator for key ranges, which attributes each SST file's bytes to its first key.
 
-    Blob files, which overlap as they like, are spread evenly over the beginnings of files between
-    their first and their last key.
+    Blob files can overlap arbitrarily, so their bytes are spread evenly over the file start keys
+    between their first and last key.
     """
 
     def __init__(self, files: Iterable[LiveFile], blobs: Sequence[BlobFileMeta]) -> None:
@@ -71,11 +71,11 @@ class Sizes:
         self._before = [0, *accumulate(sizes)]
 
     def _spread(self, blobs: Iterable[BlobFileMeta]) -> list[int]:
-        """How many bytes of blob files there are for each key."""
+        """Return the blob file bytes attributed to each entry of `keys`."""
         rises = [0.0] * (len(self.keys) + 1)
         for blob in blobs:
             first = bisect_left(self.keys, blob.smallest_key)
-            # A file of an old Titan may not tell its keys: it can hold any.
+            # Old Titan versions may not record a file's key range, so it can hold any key.
             last = bisect_right(self.keys, blob.largest_key) if blob.largest_key else len(self.keys)
             last = max(last, first + 1)
             rises[first] += blob.size / (last - first)
@@ -83,15 +83,17 @@ class Sizes:
         return [max(0, int(size)) for size in accumulate(rises[:-1])]
 
     def of(self, brange: BackupRange) -> int:
-        """The bytes of files that begin in a range."""
+        """Return the total size of the files that start within a backup range."""
         return self.between(brange.data_start_key, brange.data_end_key)
 
     def between(self, start: bytes, end: bytes) -> int:
-        """The bytes of files that begin in [start, end)."""
+        """Return the total size of the files that start in [start, end)."""
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
     def keys_behind(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
-        """The keys in (start, end) at which files begin, each with the bytes from `start` to it."""
+        """Yield each file start key in (start, end), with the estimated bytes from `start` to that
+        key.
+        """
         first = self._first(start)
         for number in range(bisect_right(self.keys, start), bisect_left(self.keys, end)):
             yield self.keys[number], self._before[number] - self._before[first]
@@ -113,7 +115,9 @@ def _split(brange: BackupRange, sizes: Sizes, piece_size: float) -> Iterator[Bac
 
 
 def _encoded_key(data_key: bytes, is_raw: bool) -> bytes | None:
-    """The key to cut at, as region maps have it; None where a file begins with no such key."""
+    """Convert a file's first data key to a split key as in Region maps; None if it is not a user
+    key.
+    """
     if not data_key.startswith(DATA_PREFIX):
         return None
     key = data_key[1:] if is_raw else data_key[1:-TS_SIZE]

@@ -1,13 +1,13 @@
-"""Finds what an incremental backup need not read: files and ranges with nothing of its window.
+"""Find the SST files and ranges that an incremental backup can skip because they have no changes.
 
-TiKV notes in each SST file of its `write` family the oldest and newest commit timestamps in it
-(`tikv.min_ts`, `tikv.max_ts`, 8 bytes big-endian, from its MvccPropertiesCollector). Whether a
-version is emitted depends on it and on newer ones of its key alone. So a file whose versions all
-lie outside (start_ts, end_ts] can be left out of the view, unless it hides what others hold: a
-file with deletions of RocksDB's own stays. A file counts as changed wherever its properties are
-missing, damaged, or not borne out by its first and last key.
+TiKV records the oldest and newest commit timestamp of each SST file of the write CF (`tikv.min_ts`,
+`tikv.max_ts`, 8 bytes big-endian, from its MvccPropertiesCollector). Whether a version is backed up
+depends only on that version and on newer versions of its key. A file whose versions are all outside
+(start_ts, end_ts] can therefore be left out of the store snapshot, unless it has RocksDB deletes,
+which hide records in other files. A file is treated as changed if its properties are missing,
+corrupt, or inconsistent with its first and last key.
 
-A range that no changed file reaches into is not read, if no lock can be in it either.
+A range is skipped if it overlaps no changed file and cannot contain a transaction lock.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import Source
 
 UNCHANGED = "unchanged since"
-"""How the reason begins for which a range without changes is skipped."""
+"""The prefix of the skip reason that is recorded for a range without changes."""
 
 _WRITE, _LOCK = "write", "lock"
 _MIN_TS, _MAX_TS, _NUM_ERRORS = "tikv.min_ts", "tikv.max_ts", "tikv.num_errors"
@@ -36,9 +36,9 @@ _DELETED_KEYS = "rocksdb.deleted.keys"
 
 
 class Changes(Struct, frozen=True):
-    """What to read for a window: `ranges`, in a view without the files `unread`.
+    """The `ranges` to read for a time range, and the `unread` files to leave out of the snapshot.
 
-    `unchanged` are the other ranges, `skipped` their regions, and why.
+    `unchanged` are the other ranges, and `skipped` lists their Regions with the reason.
     """
 
     ranges: tuple[BackupRange, ...]
@@ -50,19 +50,21 @@ class Changes(Struct, frozen=True):
 def find_changes(
     source: Source, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
-    """Find out which files and which of `ranges` can hold commits in (start_ts, end_ts].
+    """Find the SST files and the `ranges` that can contain commits in (start_ts, end_ts].
 
-    Ranges that are taken in full, or compared, are read whatever they hold.
+    Ranges that are backed up in full or compared with the base are always read.
     """
     files = source.live_files()
-    whole = KeySet.of(_stored(brange) for brange in ranges if _is_read_whole(brange))
-    planned = KeySet.of(map(_stored, ranges))
+    read_in_full = KeySet.of(
+        _data_key_range(brange) for brange in ranges if _needs_full_scan(brange)
+    )
+    planned = KeySet.of(map(_data_key_range, ranges))
     changed: list[LiveFile] = []
     unread: list[LiveFile] = []
     for file in files:
-        if file.family == _WRITE and planned.meets(_reach(file)):
+        if file.family == _WRITE and planned.meets(_file_key_range(file)):
             properties = None
-            if not whole.meets(_reach(file)):
+            if not read_in_full.meets(_file_key_range(file)):
                 properties = _read_properties(source, file)
             if properties is None or not properties.lies_outside(file, start_ts, end_ts):
                 changed.append(file)
@@ -74,8 +76,8 @@ def find_changes(
     skipped: list[Skipped] = []
     unchanged: list[BackupRange] = []
     for brange in ranges:
-        keys = _stored(brange)
-        if _is_read_whole(brange) or written.meets(keys) or locked.meets(keys):
+        keys = _data_key_range(brange)
+        if _needs_full_scan(brange) or written.meets(keys) or locked.meets(keys):
             read.append(brange)
         else:
             unchanged.append(brange)
@@ -83,18 +85,18 @@ def find_changes(
     return Changes(tuple(read), tuple(skipped), tuple(unchanged), tuple(unread))
 
 
-def _is_read_whole(brange: BackupRange) -> bool:
+def _needs_full_scan(brange: BackupRange) -> bool:
     return brange.takes_all or brange.is_compared
 
 
 FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
-"""Does what `find_changes` does, wherever the store is."""
+"""A function like `find_changes` that also works for a store on another machine."""
 
 
 def find_changes_here(
     source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
-    """What can have changed in a window, for a store of this machine."""
+    """Call `find_changes` for a store on this machine."""
     assert isinstance(source, Source)
     return find_changes(source, ranges, start_ts, end_ts)
 
@@ -106,7 +108,7 @@ def without_unchanged(
     end_ts: int,
     find: FindChanges = find_changes_here,
 ) -> tuple[Plan, tuple[LiveFile, ...]]:
-    """The plan without what `find_changes` skips, and the files to leave unread."""
+    """Return the plan without its unchanged ranges, and the SST files that need not be read."""
     changes = find(source, plan.ranges, start_ts, end_ts)
     skipped = (*plan.skipped, *changes.skipped)
     plan = replace(plan, ranges=changes.ranges, skipped=skipped, unchanged=changes.unchanged)
@@ -114,18 +116,21 @@ def without_unchanged(
 
 
 class _Properties(Struct, frozen=True):
-    """What a file's properties say of its timestamps, and of deletions of RocksDB's own."""
+    """An SST file's commit timestamp range, and whether it is free of RocksDB
+    deletes and merges.
+    """
 
     min_ts: int
     max_ts: int
     hides_nothing: bool
 
     def lies_outside(self, file: LiveFile, start_ts: int, end_ts: int) -> bool:
-        """Whether all of the file's versions lie outside (start_ts, end_ts]."""
+        """Return whether all of the file's versions are outside (start_ts, end_ts]."""
         if self.max_ts > start_ts and self.min_ts <= end_ts:
             return False
         ends = (file.smallest_key, file.largest_key)
-        # Deletions need not count in the timestamps, nor be versions.
+        # Deletes may be missing from the timestamp properties, and their keys may have no
+        # timestamp.
         return not self.hides_nothing or all(
             len(key) > TS_SIZE and self.min_ts <= decode_ts(key[-TS_SIZE:]) <= self.max_ts
             for key in ends
@@ -133,8 +138,8 @@ class _Properties(Struct, frozen=True):
 
 
 def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
-    """The properties of a file, None where it has not all of them, whole."""
-    # Loaded here, as not every plan is of changes.
+    """Read an SST file's MVCC properties; return None if any is missing or invalid."""
+    # Imported here, because only incremental backups need it.
     from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 
     try:
@@ -143,7 +148,7 @@ def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
             properties = sst.properties
             has_range_deletions = RANGE_DELETIONS in sst.meta_blocks
     except (CorruptionError, StorageError):
-        return None  # should it matter, reading the file will tell
+        return None  # the scan will report the error if the file is needed
     min_ts, max_ts = properties.user_u64(_MIN_TS), properties.user_u64(_MAX_TS)
     if min_ts is None or max_ts is None or min_ts > max_ts or properties.user_u64(_NUM_ERRORS):
         return None
@@ -158,18 +163,18 @@ def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
 
 
 def _keys_of(files: Iterable[LiveFile]) -> KeySet:
-    """The stored keys that files reach over."""
-    return KeySet.of(map(_reach, files))
+    """Return the union of the files' data key ranges."""
+    return KeySet.of(map(_file_key_range, files))
 
 
-def _reach(file: LiveFile) -> KeyRange:
+def _file_key_range(file: LiveFile) -> KeyRange:
     return KeyRange(file.smallest_key, _after(file.largest_key))
 
 
-def _stored(brange: BackupRange) -> KeyRange:
+def _data_key_range(brange: BackupRange) -> KeyRange:
     return KeyRange(brange.data_start_key, brange.data_end_key)
 
 
 def _after(key: bytes) -> bytes:
-    """The key that follows `key` immediately."""
+    """Return the smallest key that is greater than `key`."""
     return key + b"\0"

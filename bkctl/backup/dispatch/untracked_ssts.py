@@ -1,9 +1,9 @@
-"""Finds files that a store forgot: SST files in its directory that its MANIFEST never mentions.
+"""Detect data in untracked SST files, which are in a store's directory but not in its MANIFEST.
 
-A MANIFEST cut off exactly between two records is sound in itself, and shows an older, thinner
-store. What gives it away are files that it does not know and that hold what the store shows
-nowhere. Files that a killed flush or compaction left behind are harmless: what they hold is still
-in the log, or in the files they were made from.
+A MANIFEST that is truncated exactly between two records looks valid, but describes an older store
+with less data. It is detected by untracked files whose records are nowhere else in the store. Files
+left by a killed flush or compaction are harmless: their records are still in the WAL or in the
+input files.
 """
 
 from __future__ import annotations
@@ -16,23 +16,26 @@ from bkctl.store.open_store import Source
 
 
 def refuse_forgotten_files(source: Source) -> None:
-    """Raise CorruptionError for a file with records that the source's view does not show.
+    """Raise CorruptionError if an untracked SST file has records that the store snapshot is
+    missing.
 
-    Newer sequence numbers give a file away; if no process has the store open, so do a first or
-    last key that the view does not have.
+    A file is detected by newer sequence numbers or, if no process has the store open, by a first or
+    last key that is not in the snapshot.
     """
     for path in source.unknown_files:
         what = _lost_records(path, source)
         if what:
             raise CorruptionError(
-                f"{path}: holds {what}, but {source.manifest.name} does not name it: the "
-                "MANIFEST was cut short or is an old copy; --recovery point-in-time backs up "
-                "what it shows"
+                f"{path}: this SST file contains {what}, but {source.manifest.name} does not list "
+                "it: the MANIFEST is truncated or is an old copy; use --recovery point-in-time "
+                "to back up only the data that the MANIFEST lists"
             )
 
 
 def _lost_records(path: Path, source: Source) -> str:
-    """What the file holds that the view lacks; empty for nothing, or for a file half written."""
+    """Describe the file's records that the store is missing; return "" if none, or if it is
+    unreadable.
+    """
     trailers: list[int] = []
     try:
         with source.open_file(path) as file:
@@ -44,8 +47,8 @@ def _lost_records(path: Path, source: Source) -> str:
     except (CorruptionError, StorageError, IndexError):
         return ""
     if max(trailer >> 8 for trailer in trailers) > source.last_sequence:
-        return "newer records than the store shows"
+        return "records newer than any in the store"
     if source.is_live or family not in source.families:
         return ""
     missing = source.missing(family, (first[0], last[-1]))
-    return f"key {missing[0].hex().upper()}, which the store does not show" if missing else ""
+    return f"key {missing[0].hex().upper()}, which is missing from the store" if missing else ""

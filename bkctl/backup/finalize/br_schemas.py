@@ -1,7 +1,8 @@
-"""Adds to a finished backup what br needs of TiDB's schemas, read out of the backup itself.
+"""Add the table schemas that br needs to the metadata of a finished backup.
 
-The `m` keys are in the files like all others, as of the backup's end. So this works for whatever
-makes a full backup: one store, several, or a chain that is merged.
+The schemas are read from the backup itself, whose files contain TiDB's meta keys (`m`) as of the
+end timestamp. This therefore works for any full backup: of one store, of several, or of a merged
+chain.
 """
 
 from __future__ import annotations
@@ -44,17 +45,19 @@ _SHOWN = 5
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:
-    """Whether files have to be written `by_table`, as all schemas may be in the backup."""
+    """Return whether the backup can contain all TiDB schemas, and so must split
+    its files by table.
+    """
     return kind == "full" and api_version == API_V1 and covers_schemas(covered)
 
 
 def covers_schemas(covered: Iterable[CoveredKeys]) -> bool:
-    """Whether all schemas that there are lie in what is covered in full."""
+    """Return whether all of TiDB's meta keys are backed up in full."""
     return in_full(covered).has(KeyRange(META, META_END))
 
 
 def in_full(covered: Iterable[CoveredKeys]) -> KeySet:
-    """The keys that are covered in full."""
+    """Return the keys that are backed up in full rather than incrementally."""
     return KeySet.of(each.keys for each in covered if not each.start_ts)
 
 
@@ -67,27 +70,32 @@ def with_schemas(
     required: bool = False,
     wanted: TableFilter | None = None,
 ) -> tuple[BackupMeta, tuple[str, ...]]:
-    """The description of a full backup with what tables it has, and notes on those it has not.
+    """Return a full backup's metadata with table schemas added, and notes about omitted tables.
 
-    Its files must have been written `by_table`. Tables that are not `covered` as a whole are left
-    out, as br would restore them in part, and all of them if some schemas are not. Raises
-    StorageError where they cannot be read back, and CorruptionError where schemas are `required`
-    and none can be read. `wanted` is what the backup is limited to.
+    The files must have been written with `by_table`. Tables that are not entirely `covered` are
+    omitted, because br would restore them incompletely; all tables are omitted if some meta keys
+    are not covered. `wanted` is the backup's table filter.
+
+    Raise StorageError if the files cannot be read back, and CorruptionError if schemas are
+    `required` but none can be read.
     """
     covered = tuple(covered)
     table_notes: list[str] = []
     try:
         if not covers_schemas(covered):
-            raise CorruptionError("some are not here")
+            raise CorruptionError("some of TiDB's meta keys are not in the backup")
         described, missing = describe_tables(
             backup_dir, meta, in_full(covered), cipher, wanted, notify=table_notes.append
         )
     except CorruptionError as e:
         if required:
             raise
-        return meta, (f"TiDB's schemas cannot be read: {e}; br takes this as transactional data",)
+        return meta, (
+            f"TiDB's schemas cannot be read: {e}; br will treat this backup as TxnKV data "
+            "without tables",
+        )
     if required and described.tables is None:
-        raise CorruptionError("no schemas of TiDB are in the backup; leave --schemas out")
+        raise CorruptionError("the backup contains no TiDB schemas; run it again without --schemas")
     return described, (*_notes(described, missing, wanted), *table_notes)
 
 
@@ -98,11 +106,11 @@ def _notes(meta: BackupMeta, missing: Sequence[str], wanted: TableFilter | None)
     elif missing:
         shown = ", ".join(missing[:_SHOWN])
         more = f" and {len(missing) - _SHOWN:,} more" if len(missing) > _SHOWN else ""
-        notes.append(f"br is not told of tables that are not here as a whole: {shown}{more}")
+        notes.append(f"br will not restore tables whose data is not here as a whole: {shown}{more}")
     if meta.tables is not None and not meta.tables.new_collations:
         notes.append(
-            "the table mysql.tidb, which tells of new collations, is not here: br takes this only "
-            "with --check-requirements=false"
+            "the backup does not contain the table mysql.tidb, which records whether new "
+            "collations are enabled, so br restore needs --check-requirements=false"
         )
     return tuple(notes)
 
@@ -117,10 +125,11 @@ def describe_tables(
     limit: int = MAX_INLINE_BYTES,
     notify: Callable[[str], None] = lambda note: None,
 ) -> tuple[BackupMeta, list[str]]:
-    """Describe a backup's tables for br; gives the names of those that are left out.
+    """Return the backup metadata with table schemas for br, and the names of the omitted tables.
 
-    More than `limit` bytes of a kind go into objects beside backupmeta. If it fails, or there is
-    nothing to tell of, none are left. `notify` receives the steps that `br restore` leaves undone.
+    Lists larger than `limit` bytes are written to index objects in the same directory as
+    backupmeta. No such objects remain after a failure, or if there are no tables. `notify` receives
+    the statements that the user must run after `br restore`.
     """
     snapshot = BackupSnapshot(backup_dir, meta.files, cipher)
 
@@ -128,28 +137,32 @@ def describe_tables(
         try:
             yield from snapshot.pairs(start, end)
         except CorruptionError as e:
-            raise StorageError(f"{backup_dir.where}: cannot be read back: {e}") from None
+            raise StorageError(
+                f"{backup_dir.where}: cannot read the table schemas back from the backup's "
+                f"files: {e}"
+            ) from None
 
     schemas = SchemaReader(records)
     if not schemas.databases:
         return meta, []
-    # br would want objects that are encrypted, too, each with an IV.
+    # In an encrypted backup, br would expect the index objects to be encrypted too, each with an
+    # IV.
     meta_writer = MetaWriter(backup_dir.write_index, limit if cipher is None else MAX_SECRET_BYTES)
     try:
-        describing = _Describing(meta_writer, meta, schemas, covered, wanted)
-        tables = describing.run()
+        collector = _SchemaCollector(meta_writer, meta, schemas, covered, wanted)
+        tables = collector.run()
     except BaseException:
         backup_dir.remove_index(meta_writer.names)
         raise
     if tables is None:
-        return meta, describing.missing
-    for statement in describing.statements:
+        return meta, collector.missing
+    for statement in collector.statements:
         notify(f"br restore cannot set a counter this high; after br restore, run: {statement}")
-    return structs.replace(meta, tables=tables, is_txn_kv=False), describing.missing
+    return structs.replace(meta, tables=tables, is_txn_kv=False), collector.missing
 
 
-class _Describing:
-    """Goes through the tables; of their schemas only what goes into backupmeta is held."""
+class _SchemaCollector:
+    """A pass over all tables that keeps in memory only the schema data needed for backupmeta."""
 
     def __init__(
         self,
@@ -169,11 +182,14 @@ class _Describing:
             self._of_table[table_of(file.start_key)].append(file)
 
     def run(self) -> TableNotes | None:
-        """Describe all tables but TiDB's own; None if some are missing, and no others are there."""
+        """Build the metadata of all non-system tables; return None if every table had to be
+        omitted.
+        """
         self._schemas.read_counters()
         listed = self._meta_writer.open(SCHEMAS)
         shown: set[str] = set()
-        # In backupmeta itself, as not every br reads these, and `list` is to say so.
+        # Empty databases stay in backupmeta itself: not every br version reads them, and `list`
+        # must be able to report that.
         bare: list[bytes] = []
         for message, files in self._messages():
             encoded = message.SerializeToString(deterministic=True)
@@ -191,14 +207,16 @@ class _Describing:
             schemas=(*bare, *listed.left),
             schema_objects=tuple(listed.objects),
             beside=frozenset(file.name for file in beside),
-            file_objects=self._put(inside),
-            beside_objects=self._put(beside),
+            file_objects=self._write_file_index(inside),
+            beside_objects=self._write_file_index(beside),
             policies=tuple(self._schemas.policies()),
             new_collations=self._collations(),
         )
 
     def _messages(self) -> Iterator[tuple[backup_pb2.Schema, list[BackupFile]]]:
-        """The Schema message of each table, and its files; one of a database that has no table."""
+        """Yield the Schema message and files of each table, and a message for
+        each empty database.
+        """
         for database in self._schemas.databases:
             if database.is_system:
                 continue
@@ -230,11 +248,11 @@ class _Describing:
                 yield backup_pb2.Schema(db=about), []
 
     def _covers(self, table_id: int) -> bool:
-        """Whether the backup has all keys of a table, or partition."""
+        """Return whether the backup contains all keys of a table or partition."""
         return self._covered.has(KeyRange(table_prefix(table_id), table_prefix(table_id + 1)))
 
     def _files_of(self, table: TableInfo) -> list[BackupFile]:
-        """Files with rows of a table, and with indexes of it that are complete."""
+        """Return the files that hold a table's rows and its fully built indexes."""
         indexes = {None, *(index.id for index in table.indexes)}
         return [
             file
@@ -242,11 +260,14 @@ class _Describing:
             for file in self._of_table.get(table_id, ())
             if (part := part_of(file.start_key)) is not None
             and part.index_id in indexes
-            and file.start_key < part.end  # else it has what follows
+            and file.start_key < part.end  # otherwise the file holds keys after this table or index
         ]
 
-    def _put(self, files: list[BackupFile]) -> tuple[IndexObject, ...]:
-        """Put files into objects, if they take too much room; those of one range side by side."""
+    def _write_file_index(self, files: list[BackupFile]) -> tuple[IndexObject, ...]:
+        """Write the file list to index objects if it is too large for backupmeta, and return them.
+
+        Files of the same range are listed next to each other.
+        """
         listed = self._meta_writer.open(FILES)
         encoded = [
             file_message(file).SerializeToString(deterministic=True)
@@ -260,7 +281,9 @@ class _Describing:
         return tuple(listed.objects)
 
     def _collations(self) -> str:
-        """Whether the cluster has the new collations, as the table mysql.tidb says."""
+        """Return mysql.tidb's new-collations setting as text, or "" if that
+        table is not backed up.
+        """
         for database in self._schemas.databases:
             if database.name.lower() != "mysql":
                 continue

@@ -1,13 +1,19 @@
-"""Through which timestamp a backup has all that the cluster acknowledged, key by key.
+"""Compute, per key range, the timestamp up to which a backup has every acknowledged write.
 
-    the end                is one that had not come yet when the store was pinned, or that only this
-                           machine's clock says had: then what the store's own commits prove counts
-    a store in use         has commits on their way whose timestamps are past already
-    a region               of whose voters fewer than a majority are available: nobody knows
-                           whose log has entries that were not applied: what they commit is missing
-                           read past its commit index: has what perhaps never was committed
+This recovery point is earlier than the backup's end timestamp in these cases:
 
-`bkctl.repository.backup_dir.recovery_point` says what comes of it.
+- The end timestamp was still in the future when the store snapshot was taken, or only this
+machine's clock shows that it had passed. The store's own commits then set the limit.
+
+- The store is running, and can have commits in flight whose timestamps are already in the past.
+
+- A Region has no Raft quorum, so its recovery point is unknown.
+
+- A Region's Raft log has unapplied entries, whose commits are missing from the backup.
+
+- A Region was read beyond its commit index, and can contain writes that were never committed.
+
+`bkctl.repository.backup_dir.recovery_point` describes how the result is used.
 """
 
 from __future__ import annotations
@@ -34,38 +40,41 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
 
 _GC_LIFE_TIME = 600.0
-"""Seconds that TiDB keeps old versions, if nobody told it otherwise."""
+"""TiDB's default GC life time, in seconds."""
 
-_DAY = (86400 * 1000) << LOGICAL_BITS
-"""No clock is wrong by so much without anybody noticing."""
+_MAX_CLOCK_ERROR = (86400 * 1000) << LOGICAL_BITS
+"""One day as a TSO difference; a larger clock error is assumed not to go unnoticed."""
 
 
 def with_through(
-    covered: Iterable[CoveredKeys], job: Job, read: ReadPlan, newest: int
+    covered: Iterable[CoveredKeys], job: Job, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """What is covered, with what it is complete through; `newest` is the newest commit seen."""
-    end_ts = _known_end(job, newest)
-    lowered = _lowered(job, read, end_ts)
-    told = Through.of(
-        [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in lowered)]
+    """Return the covered key ranges, each annotated with its recovery point."""
+    end_ts = _guaranteed_end_ts(job, newest_commit_ts)
+    limited_ranges = _ranges_with_earlier_recovery_point(job, read, end_ts)
+    recovery_points = Through.of(
+        [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in limited_ranges)]
     )
-    return told.told(covered)
+    return recovery_points.told(covered)
 
 
 def with_states(job: Job, read: ReadPlan) -> ReadPlan:
-    """The plan, its ranges marked with the store's state where another one may show other data.
+    """Mark each range whose data could differ in a later store snapshot with the store's current
+    state.
 
-    An unfinished backup that is taken up again keeps what it has of those only from the same state.
+    A resumed backup keeps the checkpoint of such a range only if the state is unchanged.
     """
     scope = job.scope
     end_ts = scope.end_ts
-    if not scope.has_plain_keys and _known_end(job, MAX_TS) >= end_ts:
-        incomplete = KeySet.of(keys for keys, _ in _lowered(job, read, end_ts))
+    if not scope.has_plain_keys and _guaranteed_end_ts(job, MAX_TS) >= end_ts:
+        incomplete = KeySet.of(
+            keys for keys, _ in _ranges_with_earlier_recovery_point(job, read, end_ts)
+        )
         if not incomplete:
             return read
     else:
         incomplete = ALL_KEYS
-    state = (_state_of(job),)
+    state = (_store_state_digest(job),)
 
     def marked(brange: BackupRange) -> BackupRange:
         keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
@@ -75,106 +84,126 @@ def with_states(job: Job, read: ReadPlan) -> ReadPlan:
     return replace(read, plan=plan)
 
 
-def _state_of(job: Job) -> int:
-    """A number that differs where a store was written to since, or is another one."""
+def _store_state_digest(job: Job) -> int:
+    """Return a 64-bit digest that changes when any of the stores is written to or replaced."""
     digest = hashlib.sha256()
     for source in job.stores.sources:
-        here = "" if source.place else state_of_files(source.path)
-        digest.update(f"{source.ident} {here or time.time_ns()}\n".encode())
+        file_state = "" if source.place else state_of_files(source.path)
+        digest.update(f"{source.ident} {file_state or time.time_ns()}\n".encode())
     return int.from_bytes(digest.digest()[:8], "big")
 
 
-def is_end_proven(job: Job, newest: int) -> bool:
-    """Whether the stores surely had all up to the end; `newest` is the newest commit seen."""
-    return _known_end(job, newest) >= job.scope.end_ts
+def is_end_proven(job: Job, newest_commit_ts: int) -> bool:
+    """Return whether the stores are guaranteed to contain every write up to the end timestamp."""
+    return _guaranteed_end_ts(job, newest_commit_ts) >= job.scope.end_ts
 
 
-def _known_end(job: Job, newest: int) -> int:
-    """Up to when the stores surely had all that they were to have when they were pinned."""
+def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
+    """Return the latest timestamp, at most `end_ts`, up to which the store snapshots have all
+    writes.
+    """
     scope = job.scope
     end_ts = scope.end_ts
     if scope.has_plain_keys:
-        return end_ts  # they are as of when the store was read, whatever the end is called
-    if is_clock_behind(job, newest):
-        return 1  # an end that seems to be of now may be long past, and its versions collected
-    pinned = compose(int(job.begun * 1000))
-    alive = min((_alive_at(source, job.begun) for source in job.stores.sources), default=pinned)
+        return end_ts  # unversioned data is as of the time of reading, whatever `end_ts` is
+    if is_clock_behind(job, newest_commit_ts):
+        return 1  # `end_ts` may be far older than it seems, and GC may have removed its versions
+    snapshot_ts = compose(int(job.begun * 1000))
+    last_active_ts = min(
+        (_last_active_ts(source, job.begun) for source in job.stores.sources), default=snapshot_ts
+    )
     if len(job.stores.sources) == 1:
-        alive = max(alive, min(newest, pinned))  # files' times may be those of a copy
-    # Garbage collection may have taken the newest commits: earlier backups tell how late it was.
-    reached, yesterday = (
+        last_active_ts = max(
+            last_active_ts, min(newest_commit_ts, snapshot_ts)
+        )  # a copy's file times are unreliable
+    # GC may have removed the newest commits, so earlier backups also show what time was reached.
+    earlier_backups_ts, trusted_clock_ts = (
         max(job.base.reached, job.base.through.least(job.base.there)),
-        pinned - _DAY,
+        snapshot_ts - _MAX_CLOCK_ERROR,
     )
     if is_older(job.stores, job.base):
-        reached = yesterday = 0
-    proven = max(newest - IN_FLIGHT, reached)
-    if end_ts <= min(alive - IN_FLIGHT, max(proven, yesterday)):
+        earlier_backups_ts = trusted_clock_ts = 0
+    confirmed_ts = max(newest_commit_ts - IN_FLIGHT, earlier_backups_ts)
+    if end_ts <= min(last_active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
         return end_ts
-    return max(1, min(end_ts, alive - IN_FLIGHT, proven))
+    return max(1, min(end_ts, last_active_ts - IN_FLIGHT, confirmed_ts))
 
 
-def is_clock_behind(job: Job, newest: int) -> bool:
-    """Whether this machine's now is so long past for a store that versions of then may be gone."""
+def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
+    """Return whether this machine's clock is so far behind a store that GC may have passed its
+    time.
+    """
     if job.knows_gc or job.scope.has_plain_keys:
         return False
     written_at = [source.written_at for source in job.stores.sources]
-    if newest != MAX_TS:
-        written_at.append(physical_ms(newest) / 1000)
+    if newest_commit_ts != MAX_TS:
+        written_at.append(physical_ms(newest_commit_ts) / 1000)
     return max(written_at) > job.begun + _GC_LIFE_TIME
 
 
 def is_older(stores: Stores, base: Base) -> bool:
-    """Whether a store has fewer writes than when the base was taken of it, as an older copy has."""
-    known = {each.store_id: each.lineage.last_sequence for each in base.lineages}
+    """Return whether a store has fewer writes than at the base backup, which indicates an older
+    copy.
+    """
+    base_sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
     return any(
         source.lineage is not None
-        and source.lineage.last_sequence < known.get(source.ident.store_id, 0)
+        and source.lineage.last_sequence < base_sequences.get(source.ident.store_id, 0)
         for source in stores.sources
     )
 
 
-def _alive_at(source: OpenStore, begun: float) -> int:
-    """When a store was surely still written to, as a TSO."""
-    written_at = begun if source.is_live else source.written_at or begun
-    return compose(int(min(begun, written_at) * 1000))
+def _last_active_ts(source: OpenStore, started_at: float) -> int:
+    """Return the last time, as a TSO, at which the store is known to have been accepting writes."""
+    written_at = started_at if source.is_live else source.written_at or started_at
+    return compose(int(min(started_at, written_at) * 1000))
 
 
-def _lowered(job: Job, read: ReadPlan, end_ts: int) -> Iterator[tuple[KeyRange, int]]:
-    """The ranges of the plan that are complete through less than the others, and through when."""
-    limits = _limits(job, read)
+def _ranges_with_earlier_recovery_point(
+    job: Job, read: ReadPlan, end_ts: int
+) -> Iterator[tuple[KeyRange, int]]:
+    """Yield the key range and recovery point of each planned range that is
+    incomplete at `end_ts`.
+    """
+    by_region = _recovery_points_by_region(job, read)
     for brange in (*read.plan.ranges, *read.plan.unchanged):
-        limit = limits.get(brange.region.id, limits.get(0, end_ts))
-        if limit < end_ts:
-            yield KeyRange(brange.raw_start_key, brange.raw_end_key), limit
+        recovery_point = by_region.get(brange.region.id, by_region.get(0, end_ts))
+        if recovery_point < end_ts:
+            yield KeyRange(brange.raw_start_key, brange.raw_end_key), recovery_point
 
 
-def _limits(job: Job, read: ReadPlan) -> Mapping[int, int]:
-    """By region what it is complete through, where that is not the end; 0 stands for all others."""
+def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
+    """Map Region ID to the last timestamp up to which the Region has no missing writes.
+
+    Regions without a limit are omitted. The value 0 means that nothing can be guaranteed. The key
+    0, if present, is the default for all Regions that are not listed.
+    """
     stores = job.stores
     if any(source.is_log_ignored for source in stores.sources):
         return {0: 0}
-    found = dict.fromkeys(read.minority, 0)
+    by_region = dict.fromkeys(read.minority, 0)
     if job.is_part:
-        return found  # all that the voters of others decided is applied
+        return by_region  # every entry that replica selection found to be committed is applied
     if stores.choices is not None:
         for choice in stores.choices.values():
-            if choice.best is not None and choice.region_id not in found:
+            if choice.best is not None and choice.region_id not in by_region:
                 replica_status = choice.best.replica_status
                 if replica_status.through is not None and not choice.has_majority:
-                    found[choice.region_id] = replica_status.through
-        return found
+                    by_region[choice.region_id] = replica_status.through
+        return by_region
     for replica_status in stores.replica_statuses:
-        if (limit := _limit_of(replica_status)) is not None:
-            found[replica_status.region_id] = limit
-    return found
+        if (recovery_point := _replica_recovery_point(replica_status)) is not None:
+            by_region[replica_status.region_id] = recovery_point
+    return by_region
 
 
-def _limit_of(replica_status: ReplicaStatus) -> int | None:
-    """Through when a region of a store that is read alone is complete; None for no limit."""
-    is_assumed = (
+def _replica_recovery_point(replica_status: ReplicaStatus) -> int | None:
+    """Return the recovery point of a replica in a single-store backup: 0 if unknown, None if
+    unlimited.
+    """
+    may_have_uncommitted_writes = (
         replica_status.applied_to > replica_status.commit and len(replica_status.voters) > 1
     )
-    if is_assumed or replica_status.role == "learner":
+    if may_have_uncommitted_writes or replica_status.role == "learner":
         return 0
     return replica_status.through

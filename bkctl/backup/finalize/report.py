@@ -1,4 +1,4 @@
-"""What came of a backup: its report, and the description that publishes it."""
+"""Build a backup's report and its backupmeta from the results of a run."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 
 
 def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Report:
-    """Sum a run up; `resumed` ranges were finished by runs before.
+    """Build the report of a run; `resumed` is the number of ranges that earlier runs finished.
 
-    Ranges count as the plan has them, though they may have been done in parts.
+    Ranges are counted as planned, even if they were backed up in several pieces.
     """
     request, scope, plan = job.request, job.scope, read.plan
     failed_in = [whole_of(span_of(f.backup_range), plan.ranges) for f in result.failures]
-    failed = len({span_of(whole) for whole in failed_in if whole is not None})
+    failed = len({span_of(planned) for planned in failed_in if planned is not None})
     done = result.done
     lost = told_apart((*read.lost, *result.lost), ALL_KEYS)
     if lost and status_of(result) == "ok":
-        done = len(plan.ranges)  # all but what was lost of them
+        done = len(plan.ranges)  # finished, except for the lost keys
     covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
     covered = taken_in_full(covered, result.in_full)
     covered = with_through(covered, job, read, result.newest_ts)
@@ -89,7 +89,10 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
-    """What tells the next backup which ranges show the same then; files of raw pairs say it."""
+    """Return the content digests that let the next backup detect unchanged ranges.
+
+    Return none for RawKV, whose digests are stored with each file.
+    """
     if job.scope.is_raw:
         return ()
     untouched = KeySet.of(
@@ -100,7 +103,9 @@ def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...
 
 
 def lineages_of(job: Job) -> tuple[StoreLineage, ...]:
-    """What tells the next backup what has come into the stores since."""
+    """Return the state of each local store, from which the next backup
+    determines what was written.
+    """
     if job.scope.is_raw:
         return ()
     return tuple(
@@ -111,14 +116,16 @@ def lineages_of(job: Job) -> tuple[StoreLineage, ...]:
 
 
 def refusal_report(job: Job, read: ReadPlan) -> Report:
-    """The report of a run that was not begun, as it would not cover what it is asked for."""
+    """Build the report of a backup that did not start because some requested
+    keys are not covered.
+    """
     report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
     errors = (*errors_of(read.cover.uncovered), *report.errors)
     return structs.replace(report, status="failed", errors=errors)
 
 
 def errors_of(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
-    """What is not covered, as errors of TiKV's kinds."""
+    """Convert uncovered key ranges to range errors with TiKV's error kinds."""
     return tuple(
         RangeError(
             each.region_id,
@@ -132,7 +139,7 @@ def errors_of(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
 
 
 def status_of(result: RunResult) -> str:
-    """A report's status after a run."""
+    """Return the report status for a run: `ok`, `partial`, `failed` or `cancelled`."""
     if result.cancelled:
         return "cancelled"
     if result.failures:
@@ -141,7 +148,7 @@ def status_of(result: RunResult) -> str:
 
 
 def with_figures(report: Report, result: RunResult) -> Report:
-    """The report with what a run adds up to: files, errors, locks, the time until now."""
+    """Return the report with the run's file totals, errors, resolved locks and elapsed time."""
     return structs.replace(
         report,
         files=len(result.files),
@@ -165,7 +172,9 @@ def with_figures(report: Report, result: RunResult) -> Report:
 
 
 def failed_report(request: BackupRequest, error: BkctlError, begun: float) -> Report:
-    """The report of a run that ended before it had any: nothing is done, this is why."""
+    """Build a report that contains only `error`, for a run that failed before
+    it produced a report.
+    """
     scope = request.scope
     return Report(
         name=request.name or default_backup_name(scope.end_ts, scope.kind),
@@ -183,7 +192,7 @@ def failed_report(request: BackupRequest, error: BkctlError, begun: float) -> Re
 
 
 def make_meta(job: Job, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
-    """The backupmeta of a run whose ranges are all done, but for what was lost."""
+    """Build the backupmeta of a run in which all ranges are finished, except for any lost keys."""
     scope, ident = job.scope, job.stores.ident
     raw_ranges = (RawRange(scope.start_key, scope.end_key, scope.family),) if scope.is_raw else ()
     return BackupMeta(

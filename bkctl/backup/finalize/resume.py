@@ -1,8 +1,9 @@
-"""Takes an unfinished backup up again: what is finished and whole stays, the rest is done anew.
+"""Resume an incomplete backup: keep the valid checkpointed ranges, and back up the rest again.
 
-A run writes down its settings when it claims a name, and a record for every range it finishes. A
-resumed run must have the same settings; it trusts a record only if it lies in ranges of the plan
-and its files are there with their sizes and checksums. All else in the folder is removed.
+A run records its settings when it reserves a name, and writes a checkpoint for each finished range.
+A resumed run must have the same settings. It trusts a checkpoint only if the range is within the
+plan and its files exist with the recorded sizes and checksums. Everything else in the backup
+directory is removed.
 """
 
 from __future__ import annotations
@@ -43,9 +44,11 @@ if TYPE_CHECKING:
 
 _READ_CHUNK = 4 << 20
 BY_TABLE = "by-table"
-"""The setting that files are cut by tables: see `bkctl.backup.worker.file_rotation`."""
+"""The setting that is true if files are split by table (`bkctl.backup.worker.file_rotation`)."""
 MERGED_SHA256 = "merged_sha256"
-"""Tells the backups that are merged from others of their names."""
+"""The setting that distinguishes a merge's source backups from later backups
+with the same names.
+"""
 _BASE = "base"
 
 
@@ -59,9 +62,9 @@ def claim_info(
     lineages: Iterable[StoreLineage] = (),
     **facts: object,
 ) -> bytes:
-    """What a run writes down when it claims a name: who it is, `facts` about it, its settings.
+    """Encode the in-progress marker of a run as JSON: process identity, `facts` and settings.
 
-    Of `lineages` the files are left out, which may be very many.
+    The file lists of `lineages` are omitted, because they can be very long.
     """
     stores = [
         {"store_id": each.store_id, "lineage": replace(each.lineage, files={}).to_json_dict()}
@@ -74,23 +77,25 @@ def claim_info(
 
 
 def was_any_put_back(claim: bytes | None, stores: Stores) -> bool:
-    """Whether a store was surely put back to an older copy of itself since a backup was begun."""
+    """Return whether any store was definitely replaced with an older copy after
+    the backup started.
+    """
     try:
-        begun = decode(claim or b"{}", _RecordedSettings)
+        recorded = decode(claim or b"{}", _RecordedSettings)
     except ValueError:
-        return False  # it is none of bkctl's, which is told elsewhere
-    then = {each.store_id: each.lineage for each in begun.lineages}
+        return False  # not bkctl's marker; `check_same_settings` reports that
+    lineages_at_start = {each.store_id: each.lineage for each in recorded.lineages}
     return any(
-        was_put_back(source, then[source.ident.store_id])
+        was_put_back(source, lineages_at_start[source.ident.store_id])
         for source in stores.sources
-        if isinstance(source, Source) and source.ident.store_id in then
+        if isinstance(source, Source) and source.ident.store_id in lineages_at_start
     )
 
 
 def settings_of(
     request: BackupRequest, scope: Scope, cluster_id: int, store_id: int, base: str
 ) -> dict[str, object]:
-    """What a resumed run must have in common with the one that began."""
+    """Return the settings that must be the same in a resumed run as in the original run."""
     return {
         "cluster_id": cluster_id,
         "store_id": store_id,
@@ -111,55 +116,65 @@ def settings_of(
 
 
 def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -> None:
-    """Raise UsageError unless the unfinished backup was begun with these settings.
+    """Raise UsageError unless the incomplete backup was started with these settings.
 
-    Also where there is no unfinished backup of that name, or a finished one.
+    Also raise it if the backup does not exist or is already complete.
     """
     if backup_dir.is_complete():
         raise UsageError(f"{backup_dir.where} is complete; there is nothing to resume")
     claim = backup_dir.read_claim()
     if claim is None:
-        raise UsageError(f"{backup_dir.where} was never begun; leave --resume out")
+        raise UsageError(
+            f"cannot resume {backup_dir.where}: no such backup was started; run the command "
+            "without --resume"
+        )
     if (parsed := parse_claim(claim)) is not None and parsed.is_deleted:
         raise UsageError(
-            f"{backup_dir.where} is half deleted; let bkctl prune finish that, and begin a new "
-            "backup under another --name"
+            f"{backup_dir.where} is partially deleted; run bkctl prune to finish deleting it, and "
+            "start a new backup with a different --name"
         )
-    begun = settings_in(claim)
-    if not begun:
-        raise UsageError(f"{backup_dir.where} was not begun by bkctl; give another --name")
+    recorded = settings_in(claim)
+    if not recorded:
+        raise UsageError(
+            f"{backup_dir.where} was not started by bkctl and cannot be resumed; start a new "
+            "backup with a different --name"
+        )
     is_of_any_base = _is_of_any_base(claim)
-    for name in dict.fromkeys([*settings, *begun]):
+    for name in dict.fromkeys([*settings, *recorded]):
         if name == _BASE and is_of_any_base:
             continue
-        if name == MERGED_SHA256 and name not in begun:
-            continue  # earlier releases did not write it down
+        if name == MERGED_SHA256 and name not in recorded:
+            continue  # earlier releases did not record this setting
         value = settings.get(name)
-        if begun.get(name) != value and name == MERGED_SHA256:
+        if recorded.get(name) != value and name == MERGED_SHA256:
             raise UsageError(
-                f"{backup_dir.where} was begun before a backup that it is merged from was taken "
-                "anew; begin a new one under another --name"
+                f"cannot resume the merge into {backup_dir.where}: a source backup was replaced "
+                "after the merge started; start a new merge with a different --name"
             )
-        if begun.get(name) != value:
+        if recorded.get(name) != value:
             raise UsageError(
-                f"{backup_dir.where} was begun with {name} {begun.get(name)!r}, now it is "
-                f"{value!r}; give the same, or begin a new backup under another --name"
+                f"{backup_dir.where} was started with {name} {recorded.get(name)!r}, but this run "
+                f"has {value!r}; use the original setting, or start a new backup with a different "
+                "--name"
             )
 
 
 def _is_of_any_base(claim: bytes | None) -> bool:
-    """Whether a backup was begun at a timestamp, whichever backup ends there.
+    """Return whether the backup was started from a timestamp rather than from a specific base
+    backup.
 
-    Then it read of all keys only what changed since. Parts of a backup have to agree on a base.
+    Such a backup read only the changes for all keys. Per-store backups never qualify, because they
+    must agree on a base.
     """
-    begun = parse_claim(claim)
-    return begun is not None and not begun.base and not begun.is_parted
+    parsed = parse_claim(claim)
+    return parsed is not None and not parsed.base and not parsed.is_parted
 
 
 def begun_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
-    """Whether the unfinished backup's files are cut by tables; it is taken up the same way.
+    """Return whether the incomplete backup splits its files by table; a resumed run must do the
+    same.
 
-    Raises UsageError where `schemas` asks for the other.
+    Raise UsageError if `schemas` requests the opposite.
     """
     if (claim := backup_dir.read_claim()) is None:
         return False
@@ -167,14 +182,16 @@ def begun_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
     if schemas is not None and schemas != is_by_table:
         given, other = ("--schemas", "without") if schemas else ("--no-schemas", "with")
         raise UsageError(
-            f"{backup_dir.where} was begun {other} schemas; leave {given} out, or begin a new "
-            "backup under another --name"
+            f"{backup_dir.where} was started {other} schemas; remove {given} to resume it, or "
+            "start a new backup with a different --name"
         )
     return is_by_table
 
 
 def cipher_settings(cipher: Cipher | None) -> dict[str, object]:
-    """What a claim says of the encryption: the method, and what tells another key from the same."""
+    """Return the encryption settings for the in-progress marker: the method and
+    a key check value.
+    """
     if cipher is None:
         return {}
     return {"crypter.method": cipher.method, KEY_CHECK_SETTING: cipher.check_value}
@@ -189,18 +206,19 @@ def keep_finished(
     written_at: float = 0.0,
     others: Iterable[str] = (),
 ) -> list[FinishedRange]:
-    """What need not be done again, in key order; removes all else that earlier runs left.
+    """Return the reusable checkpoints in key order, and delete everything else that earlier runs
+    left.
 
-    `ranges` are the plan's, in key order. Each record that is kept lies in them, and apart from the
-    others. `replica_statuses` tell for which keys the store's raft log has more than the store, and
-    `written_at` when the store was written to last, in unix seconds. `others` are names of files
-    that stay, too.
+    `ranges` are the plan's ranges, in key order. The returned checkpoints are within them and do
+    not overlap. `replica_statuses` identify the keys for which the Raft log is ahead of the store.
+    `written_at` is the time of the store's last write, in Unix seconds. `others` names further
+    files to keep.
     """
     claim = backup_dir.read_claim()
-    # Earlier releases did not write down what state of a store they read.
-    is_as_it_was = written_at <= _begun_at(claim)
+    # Earlier releases did not record the state of the store that they read.
+    is_store_unchanged = written_at <= _started_at(claim)
     if _is_of_any_base(claim):
-        # What the base does not have was not read in full.
+        # The earlier run read only the changes of keys that now need a full backup.
         ranges = [brange for brange in ranges if not brange.takes_all]
     logged = KeySet.of(
         KeyRange(replica_status.start_key, replica_status.end_key)
@@ -211,9 +229,9 @@ def keep_finished(
     end = b""
     for record in read_checkpoints(storage, backup_dir.name):
         span = finished_span(record, is_raw)
-        if _may_lack_log(record, span, logged) or span[0] < end or not covers(ranges, span):
+        if _may_miss_raft_log(record, span, logged) or span[0] < end or not covers(ranges, span):
             continue
-        if record.as_of == _state_at(ranges, span) or (is_as_it_was and not record.as_of):
+        if record.as_of == _state_at(ranges, span) or (is_store_unchanged and not record.as_of):
             records.append(record)
             end = span[1]
     kept = whole_of_records(backup_dir, records)
@@ -226,8 +244,8 @@ def keep_finished(
     return kept
 
 
-def _begun_at(claim: bytes | None) -> float:
-    """When a backup was begun, in unix seconds; 0 where its claim does not say."""
+def _started_at(claim: bytes | None) -> float:
+    """Return the backup's start time in Unix seconds, or 0 if the in-progress marker has none."""
     started_at = (parse_claim(claim) or Claim()).started_at
     try:
         return datetime.fromisoformat(started_at.replace("Z", "+00:00")).timestamp()
@@ -236,13 +254,13 @@ def _begun_at(claim: bytes | None) -> float:
 
 
 def _state_at(ranges: Sequence[BackupRange], span: Span) -> tuple[int, ...]:
-    """The state that is read where a span begins; what was read of another does not go with it."""
+    """Return the store state (`as_of`) of the planned range in which `span` starts."""
     number = bisect_right(ranges, span[0], key=lambda brange: brange.data_start_key) - 1
     return ranges[number].as_of
 
 
-def _may_lack_log(record: FinishedRange, span: Span, logged: KeySet) -> bool:
-    """Whether a range was perhaps read without what the raft log has for it, which is `logged`."""
+def _may_miss_raft_log(record: FinishedRange, span: Span, logged: KeySet) -> bool:
+    """Return whether a checkpointed range may be missing Raft log entries for the `logged` keys."""
     if record.record is None or not record.record.is_alone:
         return False
     return bool(logged.within(KeyRange(span[0][1:], span[1][1:])))
@@ -251,21 +269,21 @@ def _may_lack_log(record: FinishedRange, span: Span, logged: KeySet) -> bool:
 def whole_of_records(
     backup_dir: BackupDir, records: Sequence[FinishedRange]
 ) -> list[FinishedRange]:
-    """Those of the records whose files are all there, with their sizes and hashes."""
-    whole = side_by_side(lambda record: _is_whole(backup_dir, record), records)
-    return [record for record, is_whole in zip(records, whole, strict=True) if is_whole]
+    """Return the checkpoints whose files all exist with the recorded sizes and SHA-256 digests."""
+    results = side_by_side(lambda record: _has_valid_files(backup_dir, record), records)
+    return [record for record, is_valid in zip(records, results, strict=True) if is_valid]
 
 
-def _is_whole(backup_dir: BackupDir, record: FinishedRange) -> bool:
-    return all(_is_file_whole(backup_dir, file) for file in record.files)
+def _has_valid_files(backup_dir: BackupDir, record: FinishedRange) -> bool:
+    return all(_is_file_valid(backup_dir, file) for file in record.files)
 
 
-def _is_file_whole(backup_dir: BackupDir, file: BackupFile) -> bool:
+def _is_file_valid(backup_dir: BackupDir, file: BackupFile) -> bool:
     try:
         with backup_dir.open_file(file.name) as reader:
             if reader.size != file.size:
                 return False
-            if not file.sha256:  # rows that were exported have none
+            if not file.sha256:  # files of exported rows have no digest
                 return True
             digest = hashlib.sha256()
             for offset in range(0, reader.size, _READ_CHUNK):

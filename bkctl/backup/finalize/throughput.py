@@ -1,9 +1,9 @@
-"""Notes how fast a run goes, for its report; never more than a few kilobytes.
+"""Record a run's throughput over time and its slowest ranges, in a few kilobytes, for the report.
 
-What a range brings is told now and then, and when it is saved: it counts for the time since it was
-told of last.
+A range reports its byte count periodically and when it is saved. The new bytes are spread over the
+time since its previous report.
 
-Where a run is longer than there are steps for, two steps become one, and all are twice as long.
+When a run outlasts the available time steps, adjacent steps are merged and the step length doubles.
 """
 
 from __future__ import annotations
@@ -20,35 +20,35 @@ _MOST_SLOW = 10
 
 
 class PaceNotes(Listener):
-    """A listener that the run's events go through; `clock` gives seconds that never go back."""
+    """A listener that records throughput; `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._begun = clock, clock()
+        self._clock, self._started_at = clock, clock()
         self._step = _FIRST_STEP
         self._read: list[int] = []
         self._slowest: list[SlowRange] = []
-        # Of ranges that have not ended, by where they begin: bytes that count, and since when.
-        self._noted: dict[bytes, tuple[int, float]] = {}
-        self._at_hand: dict[int, bytes] = {}
+        # For each unfinished range, by start key: the bytes counted so far, and when.
+        self._counted: dict[bytes, tuple[int, float]] = {}
+        self._range_by_worker: dict[int, bytes] = {}
 
     @property
     def pace(self) -> Pace:
-        """What was noted so far."""
+        """The throughput and the slowest ranges recorded so far."""
         return Pace(self._step, tuple(self._read), tuple(self._slowest))
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        place = self._at_hand[worker] = backup_range.raw_start_key
-        # One that is begun anew has brought some already.
-        self._noted[place] = self._noted.get(place, (0, 0.0))[0], self._elapsed
+        place = self._range_by_worker[worker] = backup_range.raw_start_key
+        # A retried range keeps the bytes that were already counted.
+        self._counted[place] = self._counted.get(place, (0, 0.0))[0], self._elapsed
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        if (place := self._at_hand.get(worker)) is not None:
-            self._noted[place] = self._note(place, plain_bytes), self._elapsed
+        if (place := self._range_by_worker.get(worker)) is not None:
+            self._counted[place] = self._note(place, plain_bytes), self._elapsed
 
     def range_done(self, worker: int, done: DoneRange) -> None:
         place = done.backup_range.raw_start_key
         self._note(place, done.plain_bytes)
-        self._noted.pop(place, None)
+        self._counted.pop(place, None)
         if done.seconds is None:
             return
         seconds = done.seconds.scan + done.seconds.save
@@ -69,16 +69,18 @@ class PaceNotes(Listener):
         del self._slowest[_MOST_SLOW:]
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        self._noted.pop(backup_range.raw_start_key, None)
+        self._counted.pop(backup_range.raw_start_key, None)
 
     @property
     def _elapsed(self) -> float:
-        return self._clock() - self._begun
+        return self._clock() - self._started_at
 
     def _note(self, place: bytes, plain_bytes: int) -> int:
-        """Count what a range has brought since it was told of last; give what counts of it now."""
+        """Record the bytes that a range has read since its last report, and
+        return its new total.
+        """
         now = self._elapsed
-        counted, since = self._noted.get(place, (0, now))
+        counted, since = self._counted.get(place, (0, now))
         if plain_bytes > counted:
             self._spread(plain_bytes - counted, since, now)
         return max(plain_bytes, counted)

@@ -1,8 +1,8 @@
-"""Has PD keep garbage collection from what a backup reads, and from what the next one goes on from.
+"""Set a service GC safe point in PD to protect the versions that this and the next backup need.
 
-A service's safe point bounds that of the whole cluster until its time is over. PD takes none that
-the cluster is beyond already. So once it has taken one, nothing later is gone, and a store that was
-pinned before that has it all. Sources: br's `StartServiceSafePointKeeper`, and PD's
+A service safe point limits the cluster's GC safe point until its TTL expires. PD rejects one that
+the cluster has already passed. So once PD accepts it, GC has removed no later versions, and a store
+snapshot taken before that contains them all. Sources: br's `StartServiceSafePointKeeper`, and PD's
 `UpdateServiceGCSafePoint`.
 """
 
@@ -24,19 +24,21 @@ if TYPE_CHECKING:
     from bkctl.tikv.pd import PdClient
 
 HELD_SECONDS = 300
-"""How long PD is to hold it each time while a backup goes on: a restart of PD is no matter."""
+"""The TTL of each renewal during a backup, long enough to survive a restart of PD."""
 
 _PD_SECONDS = 10.0
 # PD counts whole seconds.
 _MARGIN_SECONDS = 2.0
-_NOT_HELD = "garbage collection is not held back from what the next backup needs"
+_NOT_HELD = (
+    "cannot set a service GC safe point, so GC may remove versions that the next backup needs"
+)
 
 
 class GcHold:
-    """A context manager: collection is held back from `begin` to the block's end, and on.
+    """A context manager that keeps a service GC safe point from `begin` until the block ends.
 
-    After that for `seconds` more, by PD's own clock. Where PD cannot be had to do it, the backup
-    goes on without, and `notify` is told.
+    The safe point then remains for another `seconds`, by PD's clock. If PD cannot set it, the
+    backup continues without it and `notify` receives a warning.
     """
 
     def __init__(self, cluster: LivingCluster, seconds: int, notify: Callable[[str], None]) -> None:
@@ -65,17 +67,18 @@ class GcHold:
                 self._pd.hold_gc(self._service, self._point, self._seconds)
             except ClusterError as e:
                 self._notify(
-                    f"garbage collection is held back for up to {HELD_SECONDS} s only: {e}"
+                    "cannot extend the service GC safe point to --gc-ttl, so it expires within "
+                    f"{HELD_SECONDS} s: {e}"
                 )
 
     def begin(
         self, cluster_id: int, start_ts: int, end_ts: int, *, may_compare: bool = False
     ) -> bool:
-        """Hold it back from a window whose store is pinned; once more is as good as once.
+        """Set the service GC safe point for a time range, after the store snapshot is taken.
 
-        Gives whether that is from the window's start on: if it has passed that and the backup
-        `may_compare`, all that is needed is there at the end. Raises UsageError where collection
-        has reached into what is needed, and for the PD of another cluster.
+        Return whether it protects the range from `start_ts` on. If GC has passed `start_ts` and
+        `may_compare` is true, only `end_ts` is protected. Repeated calls return the first result.
+        Raise UsageError if GC has passed a required timestamp, or if PD belongs to another cluster.
         """
         if self._pd is not None:
             return self._is_from_start
@@ -88,8 +91,8 @@ class GcHold:
             return False
         if cluster_id and self._pd.cluster_id != cluster_id:
             raise UsageError(
-                f"--pd {self._cluster.pd} is of cluster {self._pd.cluster_id}, the store of "
-                f"cluster {cluster_id}; give the PD of the store's own"
+                f"--pd {self._cluster.pd} belongs to cluster {self._pd.cluster_id}, but the store "
+                f"belongs to cluster {cluster_id}; specify the PD of the store's cluster"
             )
         try:
             self._hold_from(start_ts, end_ts)
@@ -108,33 +111,37 @@ class GcHold:
         assert self._pd is not None
         self._window, self._point = (start_ts, end_ts), max(0, (start_ts or end_ts) - 1)
         self._hold()
-        # There are collectors that go by no service's safe point.
+        # Some GC implementations ignore service safe points.
         check_gc_safe_point(self._pd.gc_safe_point(), start_ts, end_ts)
 
     def confirm(self) -> None:
-        """Make sure of a store that was pinned just now; ClusterError if something may be gone."""
+        """Check that the safe point still protects a new store snapshot; raise
+        ClusterError if not.
+        """
         if self._thread.ident is None or time.monotonic() < self._held_until:
             return
         try:
             self._hold()
         except UsageError as e:
-            raise ClusterError(f"PD did not hold garbage collection back any more: {e}") from None
+            raise ClusterError(
+                f"the backup's service GC safe point expired in PD and cannot be set again: {e}"
+            ) from None
 
     def move_on(self) -> None:
-        """The backup is published: what is kept from now on is what the next one needs."""
+        """Advance the safe point to the finalized backup's end, where the next backup starts."""
         self._point = max(self._point, self._window[1] - 1)
 
     def _hold(self) -> None:
-        """Hold it for a while from now; UsageError if it is too late for that."""
+        """Set or renew the safe point for `HELD_SECONDS`; raise UsageError if GC has passed it."""
         assert self._pd is not None
         with self._lock:
-            begun = time.monotonic()
+            requested_at = time.monotonic()
             while (
                 found := self._pd.hold_gc(self._service, self._point, HELD_SECONDS)
             ) > self._point:
                 check_gc_safe_point(found, *self._window)
-                self._point = found  # right where the window begins: nothing is gone yet
-            self._held_until = begun + HELD_SECONDS - _MARGIN_SECONDS
+                self._point = found  # exactly at the start of the time range: nothing is lost
+            self._held_until = requested_at + HELD_SECONDS - _MARGIN_SECONDS
 
     def _renew(self) -> None:
         while not self._ended.wait(HELD_SECONDS / 3):
@@ -142,4 +149,4 @@ class GcHold:
                 self._hold()
             except (ClusterError, UsageError) as e:
                 if not self._ended.is_set():
-                    self._notify(f"PD does not go on holding garbage collection back: {e}")
+                    self._notify(f"cannot renew the service GC safe point in PD: {e}")

@@ -1,14 +1,17 @@
-"""Finds the keys of which timestamps tell all that changed since a base: the others are compared.
+"""Find the keys whose changes since the base backup can be detected by commit timestamp alone.
 
-    collection    has not passed the base's end, or has had no files to take anything out of
-    the base      is complete through its end
-    the store     has got nothing older since: no imports, no ranges that were dropped
-                  and was not put back to an older copy of itself
+All other keys are compared with the base backup. Timestamps are sufficient if:
 
-The last two are read off what the store was then (`bkctl.store.format.version_state`). All files of
-then have to be there, as a compaction leaves no trace of deletes, and new ones to be few: they are
-looked at. A record that was written since and is of a time before does not fit, nor does a delete.
-What was the newest record then has to be there, with its sequence number.
+1. GC has not passed the base's end timestamp, or no compaction could have removed anything.
+2. The base backup has no missing writes up to its end timestamp.
+3. The store has received no changes with older timestamps since (imports, deleted ranges).
+4. The store was not replaced with an older copy of itself.
+
+The last two are checked against the store state recorded with the base backup
+(`bkctl.store.format.version_state`). All SST files of that state must still exist, because a
+compaction leaves no trace of deletes. New files must be small enough to inspect. A new record with
+an old commit timestamp disqualifies its key, and so does a RocksDB delete. The record that was
+newest at the base backup must still exist with the same sequence number.
 """
 
 from __future__ import annotations
@@ -41,63 +44,91 @@ if TYPE_CHECKING:
     from bkctl.store.format.manifest import LiveFile
     from bkctl.store.format.version_state import Lineage, Span
 
-_FEW = 4  # new files are read if they are less than one in so many bytes
-_MOST_APART = 1000
+_NEW_BYTES_RATIO = 4  # new files are inspected only if they hold at most 1/4 of the bytes
+_MAX_SEPARATE_SPANS = 1000
 
 
 class Proof(Struct, frozen=True):
-    """The raw user keys of which timestamps tell what changed; `doubt` says why not of others."""
+    """The raw user keys whose changes timestamps can detect, and the reason why others are
+    excluded.
+    """
 
     keys: KeySet
-    doubt: str = ""
+    reason: str = ""
 
 
-RAW = Proof(NO_KEYS, "timestamps do not tell when raw pairs came in")
+RAW = Proof(NO_KEYS, "RawKV timestamps do not show when key-value pairs were written to the store")
 
 
-def prove(base: Base, stores: Stores, gc_doubt: str) -> Proof:
-    """What is proven of a base's keys; `gc_doubt` says what may have been collected since."""
+def prove(base: Base, stores: Stores, gc_risk: str) -> Proof:
+    """Return the keys of the base backup whose changes can be found by commit timestamp.
+
+    `gc_risk` is the reason why GC may have removed changes since the base, or "" if it cannot have.
+    """
     source = stores.first
-    known = {each.store_id: each.lineage for each in base.lineages}
-    then = known.get(source.ident.store_id)
-    if len(stores.sources) > 1 or not isinstance(source, Source) or then is None:
-        return Proof(NO_KEYS, gc_doubt or "nothing tells what has come into the stores since")
-    if gc_doubt and source.moves_since(then) is None:
-        return Proof(NO_KEYS, gc_doubt)  # files may have come and gone
-    came = _came_in(source, then, base.start_ts)
-    if came is None:
-        return Proof(NO_KEYS, gc_doubt or "much of the store was written anew since, or put back")
-    doubt = "rows came in with older timestamps, or went without a trace" if came else ""
+    lineage_by_store = {each.store_id: each.lineage for each in base.lineages}
+    base_lineage = lineage_by_store.get(source.ident.store_id)
+    if len(stores.sources) > 1 or not isinstance(source, Source) or base_lineage is None:
+        return Proof(
+            NO_KEYS, gc_risk or "it is unknown what was written to the stores since the base backup"
+        )
+    if gc_risk and source.moves_since(base_lineage) is None:
+        return Proof(NO_KEYS, gc_risk)  # files may have been added and removed since
+    backdated = _find_backdated_keys(source, base_lineage, base.start_ts)
+    if backdated is None:
+        return Proof(
+            NO_KEYS,
+            gc_risk
+            or (
+                "much of the store was rewritten since the base backup, or it was replaced with "
+                "an older copy"
+            ),
+        )
+    reason = (
+        "rows were imported with older timestamps, or removed without a delete record"
+        if backdated
+        else ""
+    )
     if base.there - base.whole:
-        doubt = doubt or f"{base.name} may lack writes from before its end"
-    return Proof(base.whole - came, doubt)
+        reason = reason or f"{base.name} may be missing writes from before its end timestamp"
+    return Proof(base.whole - backdated, reason)
 
 
-def _came_in(source: Source, then: Lineage, start_ts: int) -> KeySet | None:
-    """The keys that may have got, or lost, what is not newer; None where that cannot be told."""
+def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:
+    """Return the keys that may have changed without a commit after `start_ts`,
+    or None if unknown.
+    """
     files = [file for file in source.live_files() if file.family == FAMILY]
-    old = [file for file in files if then.files.get(file.number) == file.size]
-    if len(old) < len(then.files) or outline(old) != then.outline or then.newest is None:
+    old_files = [file for file in files if base_lineage.files.get(file.number) == file.size]
+    if (
+        len(old_files) < len(base_lineage.files)
+        or outline(old_files) != base_lineage.outline
+        or base_lineage.newest is None
+    ):
         return None
-    new = [file for file in files if then.files.get(file.number) != file.size]
-    if any(file.level for file in new):
-        return None  # compacted, or taken in: deletes and what they took away may have gone
-    if sum(file.size for file in new) * _FEW > sum(file.size for file in files):
+    new_files = [file for file in files if base_lineage.files.get(file.number) != file.size]
+    if any(file.level for file in new_files):
+        return None  # compacted or ingested: deletes and the deleted records may be gone
+    if sum(file.size for file in new_files) * _NEW_BYTES_RATIO > sum(file.size for file in files):
         return None
     try:
-        if any(map(partial(_has_range_deletions, source), new)):
+        if any(map(partial(_has_range_deletions, source), new_files)):
             return None
-        spans = list(source.moves_since(then) or ())
-        is_same = not then.newest.sequence
-        for file in new:
-            for columns in _records(source, file):
-                spans += _late(columns, then.newest.sequence, start_ts)
-                is_same = is_same or _find(columns, then.newest.sequence) == then.newest
-        if not is_same:
+        spans = list(source.moves_since(base_lineage) or ())
+        has_base_newest_record = not base_lineage.newest.sequence
+        for file in new_files:
+            for columns in _read_record_batches(source, file):
+                spans += _backdated_spans(columns, base_lineage.newest.sequence, start_ts)
+                has_base_newest_record = (
+                    has_base_newest_record
+                    or _find_by_sequence(columns, base_lineage.newest.sequence)
+                    == base_lineage.newest
+                )
+        if not has_base_newest_record:
             return None
     except BkctlError:
-        return None  # who reads the file will say what is wrong with it
-    if len(spans) > _MOST_APART:
+        return None  # the scan will report the corrupt file
+    if len(spans) > _MAX_SEPARATE_SPANS:
         spans = [(min(spans)[0], max(span[1] for span in spans))]
     return KeySet.of(_raw_range(*span) for span in spans)
 
@@ -109,28 +140,36 @@ def _has_range_deletions(source: Source, file: LiveFile) -> bool:
 
 
 def lineage_of(source: Source) -> Lineage:
-    """What the next backup has to know of a store to tell that it is still the same one."""
-    then = source.lineage
-    logged = [f for f in source.live_files() if f.family == FAMILY and f.number not in then.files]
-    if not logged:
-        return replace(then, newest=Newest())
-    file = max(logged, key=attrgetter("largest_sequence"))
-    try:
-        found = (_find(columns, file.largest_sequence) for columns in _records(source, file))
-        return replace(then, newest=next(filter(None, found), None))
-    except BkctlError:
-        return then  # who reads the file says what is wrong with it
-
-
-def was_put_back(source: Source, then: Lineage) -> bool:
-    """Whether a store is surely an older copy of what it was `then`, be it that it has gone on.
-
-    Which files it had then need not be known.
+    """Return the store state that the next backup needs to verify that the store's history
+    continues.
     """
-    now, newest = source.lineage, then.newest or Newest()
-    if now.last_sequence < then.last_sequence:
+    base_lineage = source.lineage
+    files_from_wal = [
+        f for f in source.live_files() if f.family == FAMILY and f.number not in base_lineage.files
+    ]
+    if not files_from_wal:
+        return replace(base_lineage, newest=Newest())
+    file = max(files_from_wal, key=attrgetter("largest_sequence"))
+    try:
+        found = (
+            _find_by_sequence(columns, file.largest_sequence)
+            for columns in _read_record_batches(source, file)
+        )
+        return replace(base_lineage, newest=next(filter(None, found), None))
+    except BkctlError:
+        return base_lineage  # the scan will report the corrupt file
+
+
+def was_put_back(source: Source, base_lineage: Lineage) -> bool:
+    """Return whether the store was definitely replaced with a copy older than `base_lineage`.
+
+    This is detected even if the copy has been written to since. The lineage's file list is not
+    needed.
+    """
+    current, newest = source.lineage, base_lineage.newest or Newest()
+    if current.last_sequence < base_lineage.last_sequence:
         return True
-    if now.manifest == then.manifest and source.moves_since(then) is None:
+    if current.manifest == base_lineage.manifest and source.moves_since(base_lineage) is None:
         return True
     flushed = [
         file
@@ -138,18 +177,18 @@ def was_put_back(source: Source, then: Lineage) -> bool:
         if file.family == FAMILY and not file.level and file.largest_sequence >= newest.sequence
     ]
     if not newest.sequence or not flushed:
-        return False  # what was the newest record may have been compacted
+        return False  # the newest recorded record may have been compacted away
     has_older = False
-    for columns in _records(source, min(flushed, key=attrgetter("largest_sequence"))):
-        if (found := _find(columns, newest.sequence)) is not None:
+    for columns in _read_record_batches(source, min(flushed, key=attrgetter("largest_sequence"))):
+        if (found := _find_by_sequence(columns, newest.sequence)) is not None:
             return found != newest
-        has_older = has_older or bool((_sequences_of(columns) < newest.sequence).any())
+        has_older = has_older or bool((_sequence_numbers(columns) < newest.sequence).any())
     return has_older
 
 
-def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
-    """The records of a file, some at a time."""
-    # They bring numpy, which is not wanted where there is no base.
+def _read_record_batches(source: Source, file: LiveFile) -> Iterator[Columns]:
+    """Yield the records of an SST file in batches."""
+    # Imported here because they load NumPy, which a backup without a base does not need.
     from bkctl.store.scan.decoded_blocks import records
     from bkctl.store.scan.table_cache import SstTable
 
@@ -157,41 +196,45 @@ def _records(source: Source, file: LiveFile) -> Iterator[Columns]:
     try:
         first = 0
         while first < len(table):
-            blocks = table.read(first, len(table), _CHUNK)
+            blocks = table.read(first, len(table), _READ_CHUNK_BYTES)
             first += len(blocks)
             yield records([blocks])
     finally:
         table.close()
 
 
-def _find(columns: Columns, sequence: int) -> Newest | None:
-    """The record with a sequence number, if it is among these."""
-    rows = (_sequences_of(columns) == sequence).nonzero()[0]
+def _find_by_sequence(columns: Columns, sequence: int) -> Newest | None:
+    """Return the sequence number and key CRC of the batch's record with `sequence`, or None."""
+    rows = (_sequence_numbers(columns) == sequence).nonzero()[0]
     return Newest(sequence, zlib.crc32(columns.keys[int(rows[0])])) if len(rows) else None
 
 
-def _sequences_of(columns: Columns) -> U64:
+def _sequence_numbers(columns: Columns) -> U64:
     sequences: U64 = columns.trailers >> np.uint64(KIND_BITS)
     return sequences
 
 
-def _late(columns: Columns, newest: int, start_ts: int) -> Iterator[Span]:
-    """Those of records that were written after `newest`, and are no versions of a time since."""
-    value = 1
-    sequences = _sequences_of(columns)
-    # Files that were taken in where nothing was may have the number 0.
-    is_new = (sequences > np.uint64(newest)) | (sequences == np.uint64(0))
-    is_value = columns.trailers & np.uint64(0xFF) == np.uint64(value)
-    is_late = is_value & (timestamps_of(columns.keys) > np.uint64(start_ts))
-    for row in np.flatnonzero(is_new & ~is_late).tolist():
+def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
+    """Yield the keys written after `base_sequence` that are not versions committed after
+    `start_ts`.
+    """
+    value_kind = 1
+    sequences = _sequence_numbers(columns)
+    # Files ingested into an empty key range can have sequence number 0.
+    is_new = (sequences > np.uint64(base_sequence)) | (sequences == np.uint64(0))
+    is_value = columns.trailers & np.uint64(0xFF) == np.uint64(value_kind)
+    is_new_version = is_value & (timestamps_of(columns.keys) > np.uint64(start_ts))
+    for row in np.flatnonzero(is_new & ~is_new_version).tolist():
         yield columns.keys[row], columns.keys[row]
 
 
-_CHUNK = 4 << 20
+_READ_CHUNK_BYTES = 4 << 20
 
 
 def _raw_range(smallest: bytes, largest: bytes) -> KeyRange:
-    """The raw user keys from one versioned data key to another; all from it on for what is none."""
+    """Return the raw user key range between two versioned data keys; an invalid
+    key means no bound.
+    """
     try:
         first = decode_data_key(smallest[:-TS_SIZE])
     except CorruptionError:

@@ -1,4 +1,4 @@
-"""What the steps of one backup hand on to each other."""
+"""Define the state that is passed between the steps of one backup."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 
 class RunContext(Struct, frozen=True):
-    """Who does the work, whom it is told, and who may call it off.
+    """The executor, progress listener and cancellation check of a run.
 
-    `notify` is told what the user should know and nothing depends on.
+    `notify` receives informational messages and warnings for the user.
     """
 
     executor: Executor
@@ -45,16 +45,16 @@ class RunContext(Struct, frozen=True):
 
 
 class Job(Struct, frozen=True):
-    """A backup whose `scope` and name are fixed; `begun` is in unix seconds.
+    """A backup whose scope and name are fixed; `begun` is its start time in Unix seconds.
 
-    With `resumes` the unfinished backup of that name is taken up. With `reads_all` an incremental
-    one also reads what cannot have changed.
+    With `resumes`, the incomplete backup of that name is resumed. With `reads_all`, an incremental
+    backup also reads the ranges that cannot have changed. `knows_gc` means that the GC safe point
+    is known not to have passed the end timestamp.
 
-    With `knows_gc` it is known that garbage collection has not passed the end.
-
-    `store_id` is the store's own, or the one asked for; `base` is what it builds on. `records` is
-    the folder of the backup's that finished ranges are recorded in. `home` are the regions of a
-    dead cluster that can be looked up here, if others than those chosen among `stores`.
+    `store_id` is the store's own ID or the one the user specified, and `base` is the base backup.
+    `records` is the backup's subdirectory for checkpoints. `home` lists the Regions of an offline
+    cluster in which transaction status can be looked up locally, if they differ from those selected
+    among `stores`.
     """
 
     request: BackupRequest
@@ -73,19 +73,21 @@ class Job(Struct, frozen=True):
 
     @property
     def is_part(self) -> bool:
-        """Whether other stores' parts of the backup are taken elsewhere."""
+        """Whether this is a per-store backup (`--part`), with the other stores
+        backed up elsewhere.
+        """
         return self.records != CHECKPOINT_FOLDER
 
     @property
     def staging_name(self) -> str:
-        """Whose staging folder is used: the parts of a backup have one each."""
+        """The name of the staging directory; each per-store backup has its own."""
         return f"{self.name}/{self.records}" if self.is_part else self.name
 
 
 class StoreReads(Struct, frozen=True):
-    """What is read of one store: the view to open, and the SST files of it that are read.
+    """The snapshot to open for one store, and the SST files to read from it.
 
-    `blobs` are the files of values beside those.
+    `blobs` are the Titan blob files that hold values of those SST files.
     """
 
     view: StoreSnapshotRef
@@ -94,12 +96,12 @@ class StoreReads(Struct, frozen=True):
 
 
 class ReadPlan(Struct, frozen=True):
-    """The ranges to read, and the stores that they are read from, by number.
+    """The key ranges to read, and the stores to read them from, by store index.
 
-    `cover` is what that covers of the request, `refused` are ranges of the plan that the store is
-    not to be read for, `minority` the regions of the plan of which fewer than a majority of voters
-    are available. With `has_schemas` it may hold TiDB's schemas, and all of them. `lost` are keys
-    that damage of the store cost.
+    `cover` lists the requested keys that are and are not covered. `refused` are planned ranges that
+    must not be read from their store. `minority` are the IDs of planned Regions without a Raft
+    quorum. `has_schemas` means that the backup may contain TiDB's schemas, and then contains all of
+    them. `lost` are the keys lost to corruption in the store.
     """
 
     plan: Plan
@@ -114,16 +116,16 @@ class ReadPlan(Struct, frozen=True):
 
     @property
     def ranges(self) -> list[BackupRange]:
-        """The ranges to read."""
+        """The planned ranges, excluding the refused ones."""
         refused = {span_of(failure.backup_range) for failure in self.refused}
         return [brange for brange in self.plan.ranges if span_of(brange) not in refused]
 
 
 class Claimed(Struct, frozen=True):
-    """The backup's name, taken for this run, and what earlier runs finished under it.
+    """The backup directory reserved for this run, and the ranges that earlier runs finished in it.
 
-    `lineages` are those of the stores that all of it is read from, empty where there were earlier
-    runs: nothing tells what has come in since those.
+    `lineages` describe the state of the stores that are read. It is empty if earlier runs finished
+    any range, because the writes since those runs are unknown.
     """
 
     backup_dir: BackupDir
@@ -131,5 +133,5 @@ class Claimed(Struct, frozen=True):
     lineages: tuple[StoreLineage, ...] = ()
 
     def spans(self, has_plain_keys: bool) -> list[Span]:
-        """The data keys of what is finished."""
+        """Return the data key ranges that earlier runs finished."""
         return [finished_span(record, has_plain_keys) for record in self.finished]

@@ -1,6 +1,6 @@
-"""What keys a plan covers, and what of the request it does not.
+"""Compute which of the requested keys a plan covers, and which it does not.
 
-Bounds are joined as they are encoded, which keeps their order, and only then decoded.
+Boundaries are combined in encoded form, which preserves their order, and decoded afterwards.
 """
 
 from __future__ import annotations
@@ -24,44 +24,47 @@ from bkctl.repository.backupmeta.key_set import (
     UncoveredKeys,
 )
 
-_GAP = "no region of the map covers them"
+_GAP = "no region in the region map covers these keys"
 
 
 class Cover(Struct, frozen=True):
-    """The keys that a backup covers, and those it was asked for and does not."""
+    """The key ranges that a backup covers, and the requested ranges that it does not cover."""
 
     covered: tuple[CoveredKeys, ...]
     uncovered: tuple[UncoveredKeys, ...]
 
 
 def cover_of(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> Cover:
-    """What a plan for `asked` raw user keys covers, from `start_ts` on or in full."""
-    manners: dict[tuple[int, bool], list[BackupRange]] = {}
+    """Return which of the `asked` raw user keys the plan covers, in full or since `start_ts`."""
+    by_read_mode: dict[tuple[int, bool], list[BackupRange]] = {}
     for brange in (*plan.ranges, *plan.unchanged):
-        own = 0 if brange.takes_all else start_ts
-        manners.setdefault((own, bool(own) and brange.is_compared), []).append(brange)
-    left = KeySet.of(_encoded(keys, is_raw) for keys in asked.ranges)
+        range_start_ts = 0 if brange.takes_all else start_ts
+        by_read_mode.setdefault(
+            (range_start_ts, bool(range_start_ts) and brange.is_compared), []
+        ).append(brange)
+    uncovered = KeySet.of(_encoded(keys, is_raw) for keys in asked.ranges)
     covered: list[CoveredKeys] = []
-    for (own, is_compared), ranges in manners.items():
+    for (range_start_ts, is_compared), ranges in by_read_mode.items():
         keys = _keys_of(ranges)
-        left = left - keys
+        uncovered = uncovered - keys
         covered += (
-            CoveredKeys(_raw(each, is_raw), own, is_compared=is_compared) for each in keys.ranges
+            CoveredKeys(_raw(each, is_raw), range_start_ts, is_compared=is_compared)
+            for each in keys.ranges
         )
     covered.sort(key=lambda each: each.keys.start_key)
-    return Cover(tuple(covered), tuple(_explain(plan, left, is_raw)))
+    return Cover(tuple(covered), tuple(_explain(plan, uncovered, is_raw)))
 
 
-def since_base(plan: Plan, there: KeySet, proven: KeySet, is_raw: bool) -> Plan:
-    """The plan of what comes over a base; its ranges are cut where they are to be read otherwise.
+def since_base(plan: Plan, in_base: KeySet, by_timestamp: KeySet, is_raw: bool) -> Plan:
+    """Split and mark the plan's ranges according to how an incremental backup must read them.
 
-    What is not `there` is taken in full. Of what is, timestamps tell what changed where that is
-    `proven`; the rest is compared.
+    Keys outside `in_base` are backed up in full. For keys in `by_timestamp`, changes are found by
+    commit timestamp. All other keys are compared with the base backup.
     """
-    plan = _marked(plan, there, is_raw, lambda brange: replace(brange, takes_all=True))
+    plan = _marked(plan, in_base, is_raw, lambda brange: replace(brange, takes_all=True))
     return _marked(
         plan,
-        proven,
+        by_timestamp,
         is_raw,
         lambda brange: brange if brange.takes_all else replace(brange, is_compared=True),
     )
@@ -70,9 +73,11 @@ def since_base(plan: Plan, there: KeySet, proven: KeySet, is_raw: bool) -> Plan:
 def _marked(
     plan: Plan, keys: KeySet, is_raw: bool, mark: Callable[[BackupRange], BackupRange]
 ) -> Plan:
-    """The plan, its ranges cut at the bounds of `keys`, and those outside of them marked."""
+    """Split the plan's ranges at the boundaries of `keys`, and apply `mark` to those outside
+    `keys`.
+    """
     ranges: list[BackupRange] = []
-    for brange, own, near in _beside(plan.ranges, keys, is_raw):
+    for brange, own, near in _with_nearby_keys(plan.ranges, keys, is_raw):
         parts = [(each, False) for each in (own & near).ranges]
         parts += [(each, True) for each in (own - near).ranges]
         for each, is_outside in sorted(parts, key=lambda part: part[0].start_key):
@@ -82,10 +87,10 @@ def _marked(
 
 
 def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
-    """What of the plan lies in `wanted`."""
+    """Return the plan, restricted to the raw user keys in `wanted`."""
     ranges = (
         replace(brange, start_key=keys.start_key, end_key=keys.end_key)
-        for brange, own, near in _beside(plan.ranges, wanted, is_raw)
+        for brange, own, near in _with_nearby_keys(plan.ranges, wanted, is_raw)
         for keys in (own & near).ranges
     )
     encoded = KeySet.of(_encoded(keys, is_raw) for keys in wanted.ranges)
@@ -96,7 +101,7 @@ def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
 def without(
     covered: Iterable[CoveredKeys], lost: Iterable[UncoveredKeys]
 ) -> tuple[CoveredKeys, ...]:
-    """What is covered after all, where keys are lost."""
+    """Return the covered key ranges without the `lost` keys."""
     gone = KeySet.of(each.keys for each in lost)
     if not gone:
         return tuple(covered)
@@ -110,7 +115,9 @@ def without(
 def taken_in_full(
     covered: Iterable[CoveredKeys], in_full: Iterable[KeyRange]
 ) -> tuple[CoveredKeys, ...]:
-    """What is covered, where some keys that were to be compared were taken in full after all."""
+    """Return the covered key ranges, with the keys in `in_full` changed from
+    incremental to full.
+    """
     taken = KeySet.of(in_full)
     found: list[CoveredKeys] = []
     for each in covered:
@@ -121,7 +128,7 @@ def taken_in_full(
 
 
 def told_apart(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
-    """What of some keys was asked for, each key told once, in key order."""
+    """Return the `lost` keys that are within `asked`, as disjoint ranges in key order."""
     ranges = [each.keys for each in lost]
     return tuple(
         UncoveredKeys(keys, lost[number].region_id, lost[number].reason)
@@ -129,17 +136,17 @@ def told_apart(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredK
     )
 
 
-def _beside(
+def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Each range, its own keys, and those of `keys` that can be among them, all encoded."""
+    """Yield each range, its encoded keys, and the encoded ranges of `keys` that may overlap it."""
     known = [_encoded(each, is_raw) for each in keys.ranges]
     starts = [each.start_key for each in known]
     for brange in ranges:
         own = KeySet.of([KeyRange(brange.start_key, brange.end_key)])
         first = max(0, bisect_right(starts, brange.start_key) - 1)
-        behind = bisect_left(starts, brange.end_key) if brange.end_key else len(starts)
-        yield brange, own, KeySet(tuple(known[first:behind]))
+        stop = bisect_left(starts, brange.end_key) if brange.end_key else len(starts)
+        yield brange, own, KeySet(tuple(known[first:stop]))
 
 
 def _keys_of(ranges: Iterable[BackupRange]) -> KeySet:
@@ -147,16 +154,16 @@ def _keys_of(ranges: Iterable[BackupRange]) -> KeySet:
 
 
 def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
-    """Say of what is not covered which region it is of, where the plan knows one."""
-    told = [each for each in plan.skipped if each.keys is not None]
+    """Yield the uncovered key ranges, each with its Region ID (0 if unknown) and the reason."""
+    skipped = [each for each in plan.skipped if each.keys is not None]
     found: list[UncoveredKeys] = []
-    for keys, number in share_out(left, [KeyRange(*each.keys) for each in told if each.keys]):
+    for keys, number in share_out(left, [KeyRange(*each.keys) for each in skipped if each.keys]):
         try:
             raw = _raw(keys, is_raw)
         except CorruptionError:
-            continue  # of a map of the other mode, which planning has refused
-        found.append(UncoveredKeys(raw, told[number].region_id, told[number].reason))
-    left -= KeySet.of(KeyRange(*each.keys) for each in told if each.keys)
+            continue  # the Region map is for the other mode (raw or txn), which planning rejects
+        found.append(UncoveredKeys(raw, skipped[number].region_id, skipped[number].reason))
+    left -= KeySet.of(KeyRange(*each.keys) for each in skipped if each.keys)
     found += (UncoveredKeys(_raw(keys, is_raw), 0, _GAP) for keys in left.ranges)
     yield from sorted(found, key=lambda each: each.keys.start_key)
 
@@ -171,18 +178,18 @@ def _encoded(keys: KeyRange, is_raw: bool) -> KeyRange:
     return KeyRange(*(key and encode(key) for key in (keys.start_key, keys.end_key)))
 
 
-# Shares keys out among ranges that may overlap: each key goes to the first range that has it.
-#
-# One walk along the keys, as a plan may leave out a million regions.
+# The code below assigns each key to the first of several overlapping ranges that contains it. It
+# makes a single pass over the keys, because a plan may skip a million Regions.
 
-# A place among the keys; infinity is behind all of them.
+# A position in the key space: (is infinity, key). Infinity sorts after every key.
 _Place = tuple[bool, bytes]
 
 
 def share_out(keys: KeySet, ranges: Sequence[KeyRange]) -> Iterator[tuple[KeyRange, int]]:
-    """The parts of `keys` that lie in `ranges`, each with the number of the first that has it.
+    """Yield the pieces of `keys` within `ranges`, each with the index of the first range containing
+    it.
 
-    In key order. An empty end is infinity; ranges that hold nothing get nothing.
+    The pieces are in key order. An empty end key means infinity; empty ranges are ignored.
     """
     parts = iter(keys.ranges)
     part = next(parts, None)
@@ -198,7 +205,9 @@ def share_out(keys: KeySet, ranges: Sequence[KeyRange]) -> Iterator[tuple[KeyRan
 
 
 def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
-    """Disjoint pieces in key order that the ranges are cut into, each of the first one there."""
+    """Split overlapping ranges into disjoint (start, end, index of first covering range), in key
+    order.
+    """
     bounds = [((False, each.start_key), _end(each)) for each in ranges]
     order = sorted(
         (number for number, (start, end) in enumerate(bounds) if start < end),
@@ -208,7 +217,7 @@ def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
     open_ranges: list[int] = []
     position = 0
     piece: tuple[_Place, _Place, int] | None = None
-    for place, behind in pairwise(places):
+    for place, next_place in pairwise(places):
         while position < len(order) and bounds[order[position]][0] == place:
             heapq.heappush(open_ranges, order[position])
             position += 1
@@ -216,11 +225,11 @@ def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
             heapq.heappop(open_ranges)
         number = open_ranges[0] if open_ranges else -1
         if piece is not None and piece[1:] == (place, number):
-            piece = piece[0], behind, number
+            piece = piece[0], next_place, number
             continue
         if piece is not None:
             yield piece
-        piece = (place, behind, number) if number >= 0 else None
+        piece = (place, next_place, number) if number >= 0 else None
     if piece is not None:
         yield piece
 

@@ -1,6 +1,6 @@
-"""Ranges done in pieces, or several as one: what is left of them, and how many are whole.
+"""Determine which planned ranges are finished when they are backed up in pieces or joined.
 
-Pieces come from cutting large ranges, or from an earlier run that cut them elsewhere.
+Pieces come from splitting large ranges, or from an earlier run that split them at other keys.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
 _Range = TypeVar("_Range", bound=BackupRange)
 
 Span = tuple[bytes, bytes]
-"""Data keys [start, end)."""
+"""A range of data keys, [start, end)."""
 
 
 def span_of(backup_range: BackupRange) -> Span:
-    """The data keys of a range."""
+    """Return the start and end data keys of a backup range."""
     return backup_range.data_start_key, backup_range.data_end_key
 
 
 def finished_span(record: FinishedRange, is_raw: bool) -> Span:
-    """The data keys of a range that an earlier run finished."""
+    """Return the start and end data keys of a range that an earlier run finished."""
     return to_data_bounds(record.start_key, record.end_key, is_raw)
 
 
 def keys_span(keys: KeyRange, is_raw: bool) -> Span:
-    """The data keys of raw user keys."""
+    """Convert a range of raw user keys to its start and end data keys."""
     return to_data_bounds(keys.start_key, keys.end_key, is_raw)
 
 
 def by_view(ranges: Iterable[BackupRange], stores: int) -> list[list[BackupRange]]:
-    """The ranges that are read from each store, by its number; in their order."""
+    """Group ranges by the index of the store they are read from, preserving their order."""
     own: list[list[BackupRange]] = [[] for _ in range(stores)]
     for brange in ranges:
         own[brange.view].append(brange)
@@ -47,7 +47,7 @@ def by_view(ranges: Iterable[BackupRange], stores: int) -> list[list[BackupRange
 
 
 def whole_of(span: Span, ranges: Sequence[BackupRange]) -> BackupRange | None:
-    """The one of `ranges` (in key order) that `span` lies in, if there is one."""
+    """Return the range that contains `span`, or None; `ranges` must be in key order."""
     number = bisect_right(ranges, span[0], key=lambda brange: brange.data_start_key) - 1
     if number < 0:
         return None
@@ -56,19 +56,22 @@ def whole_of(span: Span, ranges: Sequence[BackupRange]) -> BackupRange | None:
 
 
 def covers(ranges: Sequence[BackupRange], span: Span) -> bool:
-    """Whether all keys of `span` are in `ranges` (in key order)."""
+    """Return whether `ranges`, which must be in key order, contain every key of `span`."""
     at, end = span
     number = max(0, bisect_right(ranges, at, key=lambda brange: brange.data_start_key) - 1)
     while at < end and number < len(ranges):
-        first, behind = span_of(ranges[number])
-        if not first <= at < behind:
+        range_start, range_end = span_of(ranges[number])
+        if not range_start <= at < range_end:
             return False
-        at, number = behind, number + 1
+        at, number = range_end, number + 1
     return at >= end
 
 
 def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]:
-    """What is left of `ranges` without `spans`; all are in key order, and `spans` lie apart."""
+    """Yield the pieces of `ranges` that no span covers.
+
+    `ranges` must be in key order, and `spans` must not overlap each other.
+    """
     in_order = sorted(spans)
     number = 0
     for brange in ranges:
@@ -78,7 +81,7 @@ def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]
             if start < done_start:
                 yield _piece(brange, start, done_start)
             start = max(start, done_end)
-            if done_end > end:  # it goes on in the next range
+            if done_end > end:  # the span continues into the next range
                 break
             number += 1
         if start < end:
@@ -86,14 +89,16 @@ def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]
 
 
 def count_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
-    """How many of `ranges` are covered by `spans`."""
-    return len(ranges) - len({span_of(whole) for whole in _not_whole(ranges, spans)})
+    """Count the ranges that `spans` cover completely."""
+    return len(ranges) - len({span_of(planned) for planned in _incomplete_ranges(ranges, spans)})
 
 
-def _not_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> Iterator[BackupRange]:
+def _incomplete_ranges(
+    ranges: Sequence[BackupRange], spans: Iterable[Span]
+) -> Iterator[BackupRange]:
     for piece in left_of(ranges, spans):
-        if (whole := whole_of(span_of(piece), ranges)) is not None:
-            yield whole
+        if (planned := whole_of(span_of(piece), ranges)) is not None:
+            yield planned
 
 
 def _piece(brange: _Range, start: bytes, end: bytes) -> _Range:

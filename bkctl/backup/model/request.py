@@ -1,4 +1,4 @@
-"""What a backup is asked to be."""
+"""Define the options of a backup, as the user specified them."""
 
 from __future__ import annotations
 
@@ -30,52 +30,53 @@ RegionMapLoader = Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]
 
 
 WindowReader = Callable[[SchemaReader], tuple[bytes, bytes]]
-"""Gives the first raw user key and the one to stop before, by the schemas in a store."""
+"""A function that resolves table names to a start and an exclusive end raw user key."""
 
 
 class BackupRequest(Struct, frozen=True):
-    """What to back up, and where to, as it was asked for; sizes are in bytes.
+    """The source, destination and options of a backup; sizes are in bytes.
 
-    `rate_limit` is in bytes a second over all workers, for what goes to the storage.
+    `rate_limit` limits writes to the storage, in bytes per second across all workers.
 
-    `load_regions` gives the region map once the store is open, each time as it is then; `asks_pd`
-    is whether it asks PD for it. `name` None names the backup after its end timestamp and kind;
-    `store_id` None is the store's own. `read_all` reads for an incremental backup what cannot have
-    changed, too.
+    `load_regions` returns the current Region map once the store is open; `asks_pd` is true if it
+    queries PD. If `name` is None, the backup is named after its end timestamp and kind. If
+    `store_id` is None, the store's own ID is used. With `read_all`, an incremental backup also
+    reads ranges that cannot have changed.
 
-    `resume` takes up the unfinished backup `name`; `resume_newest` does so with the end that it was
-    begun with, and without a name takes the one of the same data that was begun last, if any.
-    `compared` are options by their names that it must have been begun with.
+    `resume` resumes the incomplete backup `name`. `resume_newest` does so with that backup's
+    original end timestamp; without a name, it resumes the most recently started backup of the same
+    data, if any. `compared` holds further options, by name, that must match the original run.
 
-    `start_by_clock` is whether its beginning was given as a time ago: then it is about that time.
+    `start_by_clock` is true if the start was specified as a relative time, and so is approximate.
 
-    An `incremental` one begins where the newest backup of the same data in the storage ends; it is
-    a full backup if there is none, or the chain's is `full_every` seconds old. With
-    `gc_safe_point` (a TSO) a window that garbage collection reaches into is refused, and `gc_hold`
-    keeps it from getting there.
+    An `incremental` backup starts where the newest backup of the same data in the storage ends. It
+    becomes a full backup if there is none, or if the chain's full backup is `full_every` seconds
+    old. With `gc_safe_point` (a TSO), a time range that GC has reached is rejected; `gc_hold` sets
+    a service GC safe point to prevent that.
 
-    `wait_locks` tries locked ranges again for a time. `resolve_locks` decides locks by what the
-    store knows of their transactions, as TiKV would; what it does not know, `cluster` is to end.
-    With `cipher` files are encrypted.
+    `wait_locks` is how long to retry locked ranges. `resolve_locks` resolves transaction locks from
+    the transaction status in the store, as TiKV would; `cluster` is asked to resolve the others.
+    `cipher` encrypts the files.
 
-    For `wait_lock` seconds it waits for another run that holds the store's lock in the repository.
+    `wait_lock` is the number of seconds to wait for another run to release the repository lock.
 
-    `allow_gaps` publishes what there is though keys of the window are not covered, as no region of
-    the map has them, or as they are not this store's to back up.
+    `allow_gaps` finalizes the backup even if some requested keys are not covered, because no Region
+    contains them or they belong to another store.
 
-    `others` are more stores of the same cluster. With `chooses` the regions are those of the
-    stores' own records, each read where its newest log is; regions of which fewer than a majority
-    of voters are available are refused, unless `allow_minority`.
+    `others` are further stores of the same cluster. With `chooses`, Regions come from the stores'
+    own metadata, and each is read from the replica with the newest Raft log. Regions without a
+    quorum are rejected unless `allow_minority` is set.
 
-    `schemas` tells br what tables of TiDB there are: None if there are any, True insists on it.
+    `schemas` controls whether table schemas are written for br: None means if there are any, and
+    True requires them.
 
-    `tables` limits it to those of TiDB's tables, their schemas and the table mysql.tidb.
+    `tables` limits the backup to the matching TiDB tables, their schemas and the table mysql.tidb.
 
-    `read_window` gives the keys of the scope, where those depend on what tables are called.
+    `read_window` returns the scope's key range if it is specified by table names.
 
-    `piece_size` is what ranges are not cut below, to be done by several workers. Each takes
-    `batch_size` ranges at a time, by default eight, or more small ones, of which neighbours are
-    joined (`bkctl.backup.dispatch.coalesce_ranges`).
+    `piece_size` is the minimum size of the pieces that a range is split into for parallel workers.
+    Each worker takes `batch_size` ranges at a time. The default is eight, or more if they are
+    small, in which case adjacent ones are joined (`bkctl.backup.dispatch.coalesce_ranges`).
     """
 
     source: SourceOptions
@@ -117,8 +118,11 @@ class BackupRequest(Struct, frozen=True):
         if self.name is not None:
             check_new_name(self.name)
         if self.incremental and self.scope.start_ts:
-            raise UsageError("--incremental cannot go with --start-ts; leave one of them out")
+            raise UsageError("--incremental cannot be used with --start-ts; remove one of them")
         if self.tables is not None and (
             self.scope.is_raw or self.incremental or self.scope.start_ts
         ):
-            raise UsageError("--filter goes with full backups of transactional data only")
+            raise UsageError(
+                "--filter works only for full backups of transactional data; remove "
+                "--filter, or remove --raw, --incremental and --start-ts"
+            )

@@ -1,4 +1,4 @@
-"""What of a store's data a backup is of: as it was asked for, or as that was fixed."""
+"""Define the time range and key range of a backup."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2, has_plain
 
 
 class Scope(Struct, frozen=True):
-    """What of a store's data a backup is of: timestamps are TSOs, keys raw user keys.
+    """The time range (as TSOs), key range (as raw user keys) and mode of a backup.
 
-    `api_version` is the store's, once it is open. `keys` are those of tables that were chosen, once
-    their schemas are read; None for all of the window.
+    `api_version` is set once the store is open. `keys` are the keys of the selected tables, set
+    once their schemas are read; None means the entire key range.
     """
 
     end_ts: int
@@ -31,23 +31,26 @@ class Scope(Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.start_ts > self.end_ts:
             raise UsageError(
-                f"--start-ts {self.start_ts} ({format_ts(self.start_ts)}) lies after --end-ts "
+                f"--start-ts {self.start_ts} ({format_ts(self.start_ts)}) is later than --end-ts "
                 f"{self.end_ts} ({format_ts(self.end_ts)})"
             )
 
     def of_version(self, api_version: int) -> Scope:
-        """What is asked for of a store with this API version, which tells what keys there are."""
+        """Return this scope for a store's API version; API V2 limits RawKV to its own key range."""
         start, end = self.start_key, self.end_key
         if self.is_raw and api_version == API_V2:
             start, end = raw_window(start, end)
         return structs.replace(self, api_version=api_version, start_key=start, end_key=end)
 
     def checked_of(self, api_version: int, store: Path) -> Scope:
-        """As `of_version`; UsageError, naming the store, where its records cannot be read so."""
+        """Return `of_version`'s result; raise UsageError if the store's data does not support
+        `start_ts`.
+        """
         if self.is_raw and api_version != API_V2 and self.start_ts:
             raise UsageError(
-                f"{store}: raw pairs of API {API_NAMES[api_version]} have no timestamps, so "
-                "--start-ts cannot go with them; --incremental compares them with the newest backup"
+                f"{store}: cannot use --start-ts, because RawKV data of API "
+                f"{API_NAMES[api_version]} has no timestamps; use --incremental, which compares "
+                "the data with the newest backup"
             )
         return self.of_version(api_version)
 
@@ -65,26 +68,26 @@ class Scope(Struct, frozen=True):
 
     @property
     def window(self) -> KeyRange:
-        """The outermost of its keys."""
+        """The key range that encloses all requested keys."""
         return KeyRange(self.start_key, self.end_key)
 
     @property
     def asked(self) -> KeySet:
-        """All of its keys."""
+        """The exact set of requested keys."""
         window = KeySet.of([self.window])
         return window if self.keys is None else window & self.keys
 
     @property
     def compares(self) -> bool:
-        """Whether it tells what has changed by comparing, as raw pairs have no timestamps."""
+        """Whether changes must be found by comparison, because the RawKV data has no timestamps."""
         return self.kind == "incr" and self.has_plain_keys
 
     @property
     def has_plain_keys(self) -> bool:
-        """Whether keys are stored as they are, and not memcomparable."""
+        """Whether keys are stored unencoded rather than in memcomparable format."""
         return has_plain_keys(self.is_raw, self.api_version)
 
     @property
     def families(self) -> tuple[str, ...]:
-        """The column families that tell which keys there are."""
+        """The column families that determine which keys exist."""
         return (self.family,) if self.is_raw else ("write", "lock")

@@ -1,6 +1,6 @@
-"""Gathers the ranges of a backup from its parts: each from the store whose replica counts for it.
+"""Collect each range of a backup from the per-store backup that has its selected replica.
 
-What others did of it, or the same store as of another state of its replica, does not count.
+Checkpoints from other stores, or from another state of the same replica, are ignored.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from bkctl.repository.backup_dir.report import PartNote
 
 
 class Gathered(Struct, frozen=True):
-    """What was found: `result` is what the parts did, `left` what of the ranges none did.
+    """The combined `result` of all per-store backups, and the ranges that are still `left` to do.
 
-    `total` ranges are to be read, of which `done` are; `unchanged` ones need not be. A range's
-    `view` is the number of the state that counts for it. `refused` are ranges that no store is to
-    be read for.
+    `total` ranges must be read, of which `done` are finished; `unchanged` ranges need not be read.
+    A range's `view` is the index of the store with its selected replica. `refused` ranges must not
+    be read from any store.
     """
 
     result: RunResult
@@ -46,7 +46,9 @@ class Gathered(Struct, frozen=True):
 
 
 def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys: bool) -> Gathered:
-    """Find for each range of the plan what its part did of it."""
+    """Match each planned range with the checkpoints of its per-store backup,
+    and return the totals.
+    """
     chosen = quorum.regions
     refused = tuple(
         (brange, why)
@@ -57,7 +59,7 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
     result, left, notes = RunResult(), list[BackupRange](), list[PartNote]()
     unchanged = list[BackupRange]()
     for state, ranges in zip(quorum.states, by_view(wanted, len(quorum.states)), strict=True):
-        own = _Own(parts_folder, quorum, state, ranges, has_plain_keys)
+        own = _StoreProgress(parts_folder, quorum, state, ranges, has_plain_keys)
         result.files += own.files
         for record in own.records:
             result.decided_locks += record.decided_locks
@@ -67,15 +69,15 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
         notes.append(PartNote(state.store_id, host, pinned_at, len(ranges), len(own.files)))
     result.files.sort(key=lambda file: (file.start_key, file.name))
     left.sort(key=lambda brange: brange.start_key)
-    open_ones = {span_of(whole) for part in left if (whole := whole_of(span_of(part), wanted))}
+    unfinished = {span_of(planned) for part in left if (planned := whole_of(span_of(part), wanted))}
     unchanged.sort(key=lambda brange: brange.start_key)
     total = len(plan.ranges) - len(unchanged)
-    done = len(wanted) - len(unchanged) - len(open_ones)
+    done = len(wanted) - len(unchanged) - len(unfinished)
     return Gathered(result, tuple(left), refused, total, done, tuple(unchanged), tuple(notes))
 
 
-class _Own:
-    """What one part did of the ranges that it counts for."""
+class _StoreProgress:
+    """The progress of one per-store backup on the ranges for which its replica is selected."""
 
     def __init__(
         self,
@@ -87,24 +89,28 @@ class _Own:
     ) -> None:
         self._ranges, self._has_plain_keys, self._quorum = ranges, has_plain_keys, quorum
         self._state = state
-        found = self._apart(parts_folder.records(state.store_id), [])
+        found = self._valid_disjoint_records(parts_folder.records(state.store_id), [])
         self.records = whole_of_records(parts_folder.backup_dir, found)
         spans = [finished_span(record, has_plain_keys) for record in self.records]
-        unchanged = self._apart(parts_folder.unchanged(state.store_id), spans)
-        whole = [finished_span(record, has_plain_keys) for record in unchanged if not record.files]
+        unchanged = self._valid_disjoint_records(parts_folder.unchanged(state.store_id), spans)
+        unchanged_spans = [
+            finished_span(record, has_plain_keys) for record in unchanged if not record.files
+        ]
         self.files = [file for record in self.records for file in record.files]
-        self.left = list(left_of(ranges, [*spans, *whole]))
-        # Of ranges that are not read at all; of one that is done, nothing is unchanged besides.
-        untouched = set(whole)
+        self.left = list(left_of(ranges, [*spans, *unchanged_spans]))
+        # Only ranges that were skipped entirely count as unchanged.
+        untouched = set(unchanged_spans)
         self.unchanged = [brange for brange in ranges if span_of(brange) in untouched]
 
-    def _apart(self, records: Iterable[FinishedRange], taken: list[Span]) -> list[FinishedRange]:
-        """The records that count, none overlapping another or what is `taken`."""
+    def _valid_disjoint_records(
+        self, records: Iterable[FinishedRange], taken: list[Span]
+    ) -> list[FinishedRange]:
+        """Return the usable checkpoints that overlap neither each other nor the `taken` spans."""
         found: list[tuple[Span, FinishedRange | None]] = [(span, None) for span in taken]
         for record in records:
             span = finished_span(record, self._has_plain_keys)
-            whole = whole_of(span, self._ranges)
-            if whole is not None and self._quorum.accepts(record, self._state, whole.region.id):
+            planned = whole_of(span, self._ranges)
+            if planned is not None and self._quorum.accepts(record, self._state, planned.region.id):
                 found.append((span, record))
         found.sort(key=lambda each: (each[0], each[1] is not None))
         kept, end = list[FinishedRange](), b""

@@ -1,12 +1,12 @@
-"""Takes one store's part of a backup that several machines take together.
+"""Back up one store's share of a backup that several machines take together (`--part`).
 
-1. pin      the store
-2. join     the backup: its name and settings are those of all parts
-3. elect    with what the other parts have recorded (`bkctl.backup.parts.replica_selection`)
-4. run      the ranges of regions whose replica here counts; what earlier runs finished stays
-5. tell     what is left to others
+1. snapshot  the store
+2. join      the backup, whose name and settings all per-store backups share
+3. select    replicas, using the other stores' states (`bkctl.backup.parts.replica_selection`)
+4. run       the ranges whose selected replica is here, except those already checkpointed
+5. report    the work that remains for other stores
 
-Nothing is published: `bkctl.backup.parts.seal` does that.
+This does not finalize the backup; `bkctl.backup.parts.seal` does.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ _FREED_PAUSE = 2.0
 
 
 class PartOutcome(Struct, frozen=True):
-    """What came of a part: the report of its own ranges, and what is left, for people.
+    """The result of a per-store backup: its report, and human-readable notes on the remaining work.
 
-    `is_elected` is whether of all regions of the store it is known, for good, which replica counts.
-    `is_freed` says that the cluster has resolved the locks of ranges that failed on them.
+    `is_elected` is true if replica selection is final for all Regions of the store. `is_freed` is
+    true if the cluster has resolved locks on which ranges failed.
     """
 
     report: Report
@@ -77,27 +77,27 @@ def take_part(
     notify: Callable[[str], None] = lambda message: None,
     timeout: Timeout | None = None,
 ) -> PartOutcome:
-    """Take a store's part of the backup that `request` describes, with its `jobs` workers.
+    """Run one store's share of the backup that `request` describes, and return the outcome.
 
-    With `timeout`, wait for the states of others; with `request.wait_locks`, ranges that fail on
-    locks are tried again from the store as it is then; with `request.cluster`, once it has resolved
-    them. Raises what `take_backup` raises.
+    With `timeout`, wait for other stores to record their states. Ranges that fail on transaction
+    locks are retried from a new store snapshot with `request.wait_locks`, or after
+    `request.cluster` has resolved the locks. Raise the same errors as `take_backup`.
     """
     check_request(request)
     with request.gc_hold or contextlib.nullcontext():
-        return _take_again(request, listener, is_cancelled, notify, timeout)
+        return _take_with_retries(request, listener, is_cancelled, notify, timeout)
 
 
-def _take_again(
+def _take_with_retries(
     request: BackupRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
     timeout: Timeout | None,
 ) -> PartOutcome:
-    """Take the part, and what failed on locks again, as far as that is asked for.
+    """Run the per-store backup, and repeat it while ranges fail on locks and the request allows it.
 
-    Each time the whole part is taken, not only what failed: other replicas may count by then.
+    Each attempt starts from the beginning, because other replicas may be selected by then.
     """
     locks, waiting = request.wait_locks, Waiting(timeout, is_cancelled)
     cluster = request.cluster if request.resolve_locks else None
@@ -106,7 +106,7 @@ def _take_again(
     while True:
         outcome = _take(request, listener, is_cancelled, notify, waiting, cluster)
         if outcome.is_freed and freed < _MOST_FREED and not is_cancelled():
-            # A store that follows others may show it later.
+            # A follower may apply the lock resolution later.
             pause_for(freed * _FREED_PAUSE, locks or Timeout(0), is_cancelled)
             freed += 1
             continue
@@ -121,33 +121,40 @@ def _take_again(
 
 
 def check_request(request: BackupRequest) -> None:
-    """Raise UsageError for what cannot be asked of a part."""
+    """Raise UsageError if the request has options that `--part` does not support."""
     if request.others:
-        raise UsageError("--part takes one store's part; give one --db, and run it for each store")
+        raise UsageError(
+            "--part backs up a single store; specify one --db, and run the command once for "
+            "each store"
+        )
     if not request.chooses:
         raise UsageError(
-            "--part goes by the stores' own records of their regions; give --region-map store"
+            "--part requires the stores' own region metadata; specify --region-map store"
         )
     if request.tables is not None:
-        raise UsageError("--part takes all that the store has; leave --filter out")
+        raise UsageError(
+            "--filter cannot be used with --part, which backs up all tables; remove --filter"
+        )
     if request.resume:
-        raise UsageError("--part goes on from where it was by itself; leave --resume out")
+        raise UsageError("--part resumes automatically; remove --resume")
     if request.source.raft_log is not RaftLogMode.COMMITTED:
         raise UsageError(
-            "--part needs the raft log, and applies it as far as the fleet decides; leave "
-            "--raft-log out"
+            "--raft-log cannot be used with --part, which applies the Raft log as far as the "
+            "replicas on all stores show it to be committed; remove --raft-log"
         )
     if request.store_id is not None:
-        raise UsageError("--part goes by the store's own id; leave --store-id out")
+        raise UsageError("--part always uses the store's own ID; remove --store-id")
     check_past(request.scope.end_ts, time.time() * 1000)
 
 
 def check_past(end_ts: int, now_ms: float) -> None:
-    """Raise UsageError unless nothing can be committed up to a timestamp any more."""
+    """Raise UsageError if `end_ts` is in the future, so that commits before it
+    are still possible.
+    """
     if physical_ms(end_ts) > now_ms:
         raise UsageError(
-            f"--end-ts {end_ts} ({format_ts(end_ts)}) has not come yet by this machine's clock: "
-            "what is written until then would be missing; run --part after it"
+            f"--end-ts {end_ts} ({format_ts(end_ts)}) is in the future by this machine's clock, "
+            "so writes up to that time would be missing; run --part after that time"
         )
 
 
@@ -159,7 +166,7 @@ def _take(
     waiting: Waiting,
     cluster: LivingCluster | None = None,
 ) -> PartOutcome:
-    begun = time.time()
+    started_at = time.time()
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     with (
@@ -167,7 +174,7 @@ def _take(
         _opened(request, listener) as storage,
         contextlib.ExitStack() as held,
     ):
-        joining = Joining(request, storage, begun, waiting, notify, held)
+        joining = Joining(request, storage, started_at, waiting, notify, held)
         executor = workers.electing(joining)
         with open_request(request, executor, is_cancelled, notify) as stores:
             part = joining.joined(stores.ident.api_version)
@@ -181,13 +188,14 @@ def _take(
                 storage,
                 parts_folder.name,
                 part.base,
-                begun,
+                started_at,
                 records=records_of(store_id),
                 home=quorum.home_of(store_id) if quorum.is_dead else None,
             )
             read = _plan(job, part.quorum, part.state)
             claimed = Claimed(
-                parts_folder.backup_dir, _keep(parts_folder, job, read, quorum, part.state)
+                parts_folder.backup_dir,
+                _keep_valid_checkpoints(parts_folder, job, read, quorum, part.state),
             )
             _record_unchanged(parts_folder, job, read.plan)
             if any(left_of(read.ranges, claimed.spans(job.scope.has_plain_keys))):
@@ -208,12 +216,12 @@ def _take(
                 freed = _end_locks(result, ask)
             report = sum_up(job, read, claimed, result)
         parts_folder.write_report(store_id, report)
-    left = tuple(_what_is_left(part.quorum, part.state))
+    left = tuple(_describe_remaining_work(part.quorum, part.state))
     return PartOutcome(report, left, part.quorum.is_elected_for(store_id), bool(freed))
 
 
 def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
-    """Have the cluster end what locked ranges wait for: those that are to be read again."""
+    """Have the cluster resolve the locks of failed ranges, and return the failures to retry."""
     locked = [failure for failure in result.failures if failure.kind == LOCKED]
     if not locked:
         return []
@@ -226,25 +234,28 @@ def _end_locks(result: RunResult, ask: Ask) -> list[RangeFailure]:
 def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
     with counted_storage(request.storage, listener.storage_used) as storage:
         if storage.discards:
-            raise UsageError(f"{storage.url}: keeps nothing, so parts cannot meet there")
+            raise UsageError(
+                f"{storage.url}: this storage discards all data, so --part cannot use it to "
+                "coordinate the stores; specify another --storage"
+            )
         yield storage
 
 
 def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
-    """What this store is to read: the ranges of regions whose replica here counts."""
+    """Plan the ranges of the Regions whose selected replica is on this store."""
     request, scope = job.request, job.scope
     chosen = quorum.regions
     regions = Regions(chosen.region_map, chosen.skipped, chosen)
-    whole = plan_regions(
+    cluster_plan = plan_regions(
         regions, (scope.start_key, scope.end_key), None, is_raw=scope.has_plain_keys
     )
     number = quorum.number_of(state.store_id)
-    # What is presumed of transactions holds as long as the same replicas count.
+    # Inferred transaction outcomes remain valid only while the same replicas are selected.
     mark = (quorum.mark,) if request.resolve_locks and quorum.is_dead else ()
     own = Plan(
         tuple(
             structs.replace(brange, view=0, as_of=(*state.as_of(brange.region.id), *mark))
-            for brange in whole.ranges
+            for brange in cluster_plan.ranges
             if chosen.numbers.get(brange.region.id) == number
             and brange.region.id not in chosen.refused
         ),
@@ -258,7 +269,7 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
         own = since_base(own, job.base.there, job.base.unchecked, scope.has_plain_keys)
     own, reads = reads_of(own, job)
     cover = _own_cover(own, scope)
-    # The schemas may be in another store's part.
+    # The TiDB meta keys may be backed up by another store.
     asked = (CoveredKeys(scope.window, 0),)
     api_version = scope.api_version
     is_plain = request.schemas is not False and request.cipher is None
@@ -269,23 +280,23 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
 
 
 def _own_cover(plan: Plan, scope: Scope) -> Cover:
-    # What other parts cover is theirs to say.
+    # Report no gaps, because other stores may cover the remaining keys.
     covered = cover_of(plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys).covered
     return Cover(covered, ())
 
 
-def _keep(
+def _keep_valid_checkpoints(
     parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: PartState
 ) -> list[FinishedRange]:
-    """What need not be done again: of the same state of its replica, and whole."""
+    """Return the checkpoints with valid files and an unchanged replica state; delete the others."""
     records: list[FinishedRange] = []
     end = b""
     for record in parts_folder.records(job.store_id):
         span = finished_span(record, job.scope.has_plain_keys)
-        whole = whole_of(span, read.plan.ranges)
-        if whole is None or span[0] < end:
+        planned = whole_of(span, read.plan.ranges)
+        if planned is None or span[0] < end:
             continue
-        if quorum.accepts(record, state, whole.region.id):
+        if quorum.accepts(record, state, planned.region.id):
             records.append(record)
             end = span[1]
     kept = whole_of_records(parts_folder.backup_dir, records)
@@ -303,8 +314,8 @@ def _unchanged(brange: BackupRange) -> FinishedRange:
     return FinishedRange(region.id, region.epoch.version, *keys, (), (), brange.as_of)
 
 
-def _what_is_left(quorum: Quorum, state: PartState) -> Iterator[str]:
-    """Say what other parts have to do before the backup can be sealed."""
+def _describe_remaining_work(quorum: Quorum, state: PartState) -> Iterator[str]:
+    """Yield messages about the work that other stores must do before the backup can be sealed."""
     chosen, own = quorum.regions, quorum.number_of(state.store_id)
     elsewhere: dict[int, int] = {}
     for region in chosen.region_map.regions:
@@ -313,15 +324,20 @@ def _what_is_left(quorum: Quorum, state: PartState) -> Iterator[str]:
             elsewhere[number] = elsewhere.get(number, 0) + 1
     for number, count in sorted(elsewhere.items()):
         noun = "region" if count == 1 else "regions"
-        yield f"of {count:,} {noun} the replica on store {quorum.states[number].store_id} counts"
+        yield (
+            f"store {quorum.states[number].store_id} has the selected replica of {count:,} {noun}"
+        )
     for store_id in quorum.behind:
-        yield f"store {store_id} has to run again: more of its log is decided now"
+        yield (
+            f"store {store_id} must run --part again: more of its Raft log is now known to be "
+            "committed"
+        )
     missing = quorum.missing()
     if missing and chosen.refused:
         stores = ", ".join(map(str, missing))
         count = len(chosen.refused)
         noun = "region is" if count == 1 else "regions are"
         yield (
-            f"{count:,} {noun} not decided: fewer than a majority of voters have recorded their "
-            f"states; nothing is recorded of store {stores}"
+            f"{count:,} {noun} waiting for replica selection: fewer than a majority of voters "
+            f"have recorded their states; --part has not run for store {stores}"
         )

@@ -1,12 +1,13 @@
-"""What the parts of a backup keep in its folder, beside its files.
+"""Read and write the files that per-store backups keep in the backup directory.
 
-    <backup>/parts/store-4.state          what its store is (`bkctl.backup.parts.state`)
-    <backup>/parts/store-4.lock           which run is at it
-    <backup>/parts/store-4.report.json    how its last run went
-    <backup>/parts-done/store-4/*         records of the ranges that it has finished
-    <backup>/parts-done/unchanged-4/*     the same, of ranges that hold nothing of the window
+    <backup>/parts/store-4.state          the store's state (`bkctl.backup.parts.state`)
+    <backup>/parts/store-4.lock           the run that is backing up the store
+    <backup>/parts/store-4.report.json    the report of its last run
+    <backup>/parts-done/store-4/*         checkpoints of its finished ranges
+    <backup>/parts-done/unchanged-4/*     checkpoints of ranges without changes
 
-The SST files' names begin with the store's id. All of it goes once the backup is sealed.
+The names of the SST files start with the store ID. The files above are removed when the backup is
+sealed.
 """
 
 from __future__ import annotations
@@ -36,23 +37,30 @@ _MAX_REPORT_BYTES = 1 << 28
 
 
 class PartsFolder:
-    """The parts of one backup. Methods raise StorageError where the storage fails."""
+    """The files of one backup's per-store backups. Methods raise StorageError
+    if the storage fails.
+    """
 
     def __init__(self, storage: Storage, name: str) -> None:
-        """Raise UsageError for a name that cannot be a backup's; touches nothing."""
+        """Raise UsageError for an invalid backup name; the storage is not accessed."""
         self.storage, self.name = storage, name
         self.backup_dir = BackupDir(storage, name)
         self._read: dict[int, tuple[bytes, PartState]] = {}
 
     def store_ids(self, *kinds: str) -> list[int]:
-        """The stores of which a `state` is recorded, or a `lock` is held."""
+        """Return the sorted IDs of the stores that have a file of one of
+        `kinds` (`state`, `lock`).
+        """
         folder = f"{self.name}/{PARTS_FOLDER}"
         names = [info.name.removeprefix(f"{folder}/") for info in self.storage.list(folder)]
         found = filter(None, map(_OWN.fullmatch, names))
         return sorted({int(match[1]) for match in found if match[2] in kinds})
 
     def signature(self, store_id: int) -> object:
-        """What changes once another store's state does; times are told by the second, perhaps."""
+        """Return a value that changes when another store's state file does.
+
+        It can miss a change, because modification times may have a resolution of one second.
+        """
         folder = f"{self.name}/{PARTS_FOLDER}"
         return [
             (info.name, info.size, info.modified)
@@ -61,49 +69,53 @@ class PartsFolder:
         ]
 
     def read_state(self, store_id: int) -> PartState | None:
-        """What a store's part has recorded; None where there is nothing.
+        """Return a store's recorded state, or None if it has none.
 
-        Raises CorruptionError for one that is damaged, or of another store.
+        Raise CorruptionError if the file is corrupt or belongs to another store.
         """
         name = self._object(f"store-{store_id}.state")
         where = f"{self.backup_dir.where}: {PARTS_FOLDER}/store-{store_id}.state"
         try:
             with open_stored(self.storage, name, MAX_STATE_BYTES) as stored:
                 digest = read_digest(stored, where)
-                # Whoever waits for others looks at them again and again.
+                # States are polled while waiting for other stores, so avoid parsing them again.
                 if store_id in self._read and self._read[store_id][0] == digest:
                     return self._read[store_id][1]
                 state = read_state(stored, where)
         except NotFoundError:
             return None
         if state.store_id != store_id:
-            raise CorruptionError(f"{where}: is of store {state.store_id}")
+            raise CorruptionError(
+                f"{where}: the file contains the state of a different store, store {state.store_id}"
+            )
         self._read[store_id] = digest, state
         return state
 
     def recorded_ms(self, store_id: int) -> float:
-        """When a state was recorded by the storage's clock, in milliseconds since 1970."""
+        """Return when a store's state was written, by the storage's clock, in Unix milliseconds."""
         info = self.storage.stat(self._object(f"store-{store_id}.state"))
         return info.modified * 1000 if info is not None else 0.0
 
     def write_state(self, state: PartState) -> None:
-        """Record a store's state, in place of an earlier one."""
+        """Write a store's state, replacing any earlier one."""
         self.storage.write(self._object(f"store-{state.store_id}.state"), state.encode())
 
     def lock(
         self, store_id: int, command: str, notify: Callable[[str], None], wait: float = 0.0
     ) -> contextlib.AbstractContextManager[RepositoryLock]:
-        """Keep other runs away from a store's part; see `repository_lock`."""
+        """Return a context manager that locks one store's per-store backup; see
+        `repository_lock`.
+        """
         what = f"the part of store {store_id} of backup {self.name}"
         of = Lockable(self._object(f"store-{store_id}.lock"), what)
         return repository_lock(self.storage, command, notify=notify, of=of, wait=wait)
 
     def write_report(self, store_id: int, report: Report) -> None:
-        """Keep how a part's last run went."""
+        """Write the report of a store's last run."""
         self.storage.write(self._object(f"store-{store_id}.report.json"), report.to_json())
 
     def read_report(self, store_id: int) -> Report | None:
-        """How a part's last run went; None where nothing tells."""
+        """Return the report of a store's last run, or None if it is missing or corrupt."""
         name = self._object(f"store-{store_id}.report.json")
         try:
             with open_stored(self.storage, name, _MAX_REPORT_BYTES) as stored:
@@ -112,22 +124,22 @@ class PartsFolder:
             return None
 
     def records(self, store_id: int) -> list[FinishedRange]:
-        """The ranges that a part has finished, in key order; damaged records are passed over."""
+        """Return a store's checkpoints in key order, skipping corrupt ones."""
         return read_checkpoints(self.storage, self.name, records_of(store_id))
 
     def unchanged(self, store_id: int) -> list[FinishedRange]:
-        """The ranges of which a part has found that they need not be read, in the same way."""
+        """Return a store's checkpoints of unchanged ranges in key order, skipping corrupt ones."""
         return read_checkpoints(self.storage, self.name, unchanged_of(store_id))
 
     def write_unchanged(self, store_id: int, ranges: Iterable[FinishedRange]) -> None:
-        """Record those, in place of earlier ones."""
+        """Write a store's checkpoints of unchanged ranges, replacing earlier ones."""
         folder = unchanged_of(store_id)
         names = write_checkpoints(self.storage, self.name, ranges, folder)
         present = [info.name for info in self.storage.list(self._own(folder))]
         self.storage.delete_all([name for name in present if name not in names])
 
     def keep(self, store_id: int, kept: Sequence[FinishedRange]) -> None:
-        """Remove what else a store's part has left: records, and the files that they tell of."""
+        """Delete all checkpoints and SST files of a store except those in `kept`."""
         folder = records_of(store_id)
         wanted = {self._own(file.name) for record in kept for file in record.files}
         wanted |= keep_checkpoints(self.storage, self.name, kept, folder)
@@ -140,7 +152,7 @@ class PartsFolder:
         self.storage.discard_staging(self._own(folder))
 
     def clear(self, named: Iterable[str]) -> None:
-        """Remove what parts have left, but for the files `named`, which are the backup's."""
+        """Delete all files of the per-store backups, except the SST files in `named`."""
         wanted = {self._own(name) for name in named}
         others = [
             info.name
@@ -165,10 +177,10 @@ class PartsFolder:
 
 
 def records_of(store_id: int) -> str:
-    """The folder of a store's records, in the backup's."""
+    """Return the directory of a store's checkpoints, relative to the backup directory."""
     return f"{PARTS_DONE_FOLDER}/store-{store_id}"
 
 
 def unchanged_of(store_id: int) -> str:
-    """Where a store records the ranges that need not be read."""
+    """Return the directory of a store's checkpoints of unchanged ranges, relative to the backup."""
     return f"{PARTS_DONE_FOLDER}/unchanged-{store_id}"

@@ -1,10 +1,10 @@
-"""The election among stores that are not all available: by the states that their parts recorded.
+"""Select replicas from the store states that per-store backups have recorded.
 
-It is that of `bkctl.cluster.replica_selection`, held by files: each part applies its own log as far
-as what is recorded decides, and records what came of it. It has ended once nothing that is recorded
-decides more than its store has applied. A log that was recorded later than others is as good:
-raft's rules hold for logs as of any moments, and so for all that was acknowledged before the first
-of these.
+This is the algorithm of `bkctl.cluster.replica_selection`, coordinated through files. Each store
+applies its Raft log as far as the recorded states show it to be committed, and records its new
+state. Selection is finished when no store has committed entries left to apply. The states need not
+be recorded at the same time: Raft's guarantees hold for logs from any moments, and so cover all
+writes that were acknowledged before the earliest one.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ from bkctl.repository.catalog.file_stats import parse_origin
 
 
 class Quorum(Struct, frozen=True, dict=True):
-    """States by their stores' ids, each store once, and what they choose.
+    """The recorded store states, sorted by store ID, and the replica selection that follows from
+    them.
 
-    With `allow_minority`, the newest log decides even where fewer than a majority of the voters
-    have recorded theirs.
+    With `allow_minority`, the newest Raft log is used even if fewer than a majority of voters have
+    recorded their states.
     """
 
     states: tuple[PartState, ...]
@@ -36,20 +37,24 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @classmethod
     def of(cls, states: Iterable[PartState], *, allow_minority: bool) -> Quorum:
-        """The quorum of these states; of a store that comes twice, the last one counts."""
+        """Build a Quorum from `states`; if a store occurs twice, its last state is used."""
         by_store = {state.store_id: state for state in states}
         return cls(tuple(by_store[store_id] for store_id in sorted(by_store)), allow_minority)
 
     @cached_property
     def choices(self) -> dict[int, Choice]:
-        """Which replica counts of each region, by the numbers of states."""
+        """The selected replica of each Region, by Region ID; stores are identified by index in
+        `states`.
+        """
         surveys = [state.replica_statuses for state in self.states]
         ids = [state.store_id for state in self.states]
         found = choose(surveys, ids, allow_minority=self.allow_minority)
         return {region_id: self._spread(choice) for region_id, choice in found.items()}
 
     def _spread(self, choice: Choice) -> Choice:
-        """The choice of another replica that is as good: so that each store gets its share."""
+        """Choose among identical replicas by Region ID, to spread the work
+        evenly over the stores.
+        """
         best = choice.best
         if best is None or choice.unfit or best.number not in choice.decided:
             return choice
@@ -65,19 +70,21 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def regions(self) -> ClusterRegions:
-        """What the choices come to; CorruptionError for a region that is none."""
+        """The Region map built from the selected replicas; raises CorruptionError for an invalid
+        Region.
+        """
         return cluster_regions(self.choices, self.states, allow_minority=self.allow_minority)
 
     @property
     def is_dead(self) -> bool:
-        """Whether no store runs: nothing can be written to these regions any more."""
+        """Whether all stores are stopped, so that their Regions can receive no more writes."""
         return not any(state.is_live for state in self.states)
 
     @cached_property
     def mark(self) -> int:
-        """What tells this outcome from any other: of which state each region is to be read.
+        """A 64-bit digest of the replica state that is selected for each Region.
 
-        Transactions without an end are presumed to have one by what all of these hold.
+        The inferred outcome of an unfinished transaction depends on all of these states.
         """
         digest = hashlib.sha256()
         for region_id, choice in sorted(self.choices.items()):
@@ -86,7 +93,9 @@ class Quorum(Struct, frozen=True, dict=True):
         return int.from_bytes(digest.digest()[:8], "big")
 
     def accepts(self, record: FinishedRange, state: PartState, region_id: int) -> bool:
-        """Whether a range was finished as of that state, and what is presumed in it holds still."""
+        """Return whether a checkpoint matches the replica's state and its inferred locks are still
+        valid.
+        """
         as_of = state.as_of(region_id)
         if any(_store_of(file) != state.store_id for file in record.files):
             return False
@@ -97,7 +106,9 @@ class Quorum(Struct, frozen=True, dict=True):
         return self.is_dead and record.as_of[len(as_of) :] == (self.mark,)
 
     def home_of(self, store_id: int) -> ClusterRegions:
-        """The regions that a store has as those have them that count, by the number 0."""
+        """Return the Regions whose replica on this store equals the selected one, with store index
+        0.
+        """
         own = self.states[self.number_of(store_id)]
         alike = {
             region_id: 0
@@ -109,13 +120,14 @@ class Quorum(Struct, frozen=True, dict=True):
         return replace(self.regions, numbers=alike)
 
     def number_of(self, store_id: int) -> int:
-        """The number of a store's state."""
+        """Return the index of a store in `states`."""
         return [state.store_id for state in self.states].index(store_id)
 
     def decided_of(self, store_id: int) -> dict[int, int]:
-        """Of which regions all of a store's log counts, under which conf_ver; more than it knows.
+        """Map Region ID to conf_ver for the Regions whose entire Raft log the store must now apply.
 
-        What the store has applied to its end, or knows to be decided, is left out.
+        Regions whose log the store has fully applied, or already knows to be committed, are
+        omitted.
         """
         return self._open.get(store_id, {})
 
@@ -135,37 +147,39 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @property
     def behind(self) -> tuple[int, ...]:
-        """The stores that have to apply more of their logs."""
+        """The IDs of the stores that must apply more of their Raft logs."""
         return tuple(sorted(self._open))
 
     def is_elected_for(self, store_id: int) -> bool:
-        """Whether of each region that a store holds is known which replica counts, for good."""
+        """Return whether replica selection is final for every Region on a store."""
         held = {
             replica_status.region_id
             for replica_status in self.states[self.number_of(store_id)].replica_statuses
             if not replica_status.is_gone
         }
         is_open = any(not held.isdisjoint(regions) for regions in self._open.values())
-        lacks = any(
+        misses_quorum = any(
             choice.lacking and not self.allow_minority
             for region_id, choice in self.choices.items()
             if region_id in held
         )
-        return not is_open and not lacks
+        return not is_open and not misses_quorum
 
     def is_complete_for(self, store_id: int) -> bool:
-        """Whether all voters of each region that a store holds have recorded their states."""
-        there = {state.store_id for state in self.states}
+        """Return whether all voters of every Region on a store have recorded their states."""
+        recorded = {state.store_id for state in self.states}
         own = self.states[self.number_of(store_id)].by_region
         return all(
-            there.issuperset((*choice.config.voters, *choice.config.outgoing))
+            recorded.issuperset((*choice.config.voters, *choice.config.outgoing))
             for region_id, choice in self.choices.items()
             if region_id in own
         )
 
     def missing(self) -> tuple[int, ...]:
-        """The stores of which no state is recorded and whose voters some region lacks."""
-        there = {state.store_id for state in self.states}
+        """Return the IDs of the stores without a recorded state that vote in a Region without a
+        quorum.
+        """
+        recorded = {state.store_id for state in self.states}
         return tuple(
             sorted(
                 {
@@ -173,13 +187,13 @@ class Quorum(Struct, frozen=True, dict=True):
                     for choice in self.choices.values()
                     if choice.lacking
                     for store_id in (*choice.config.voters, *choice.config.outgoing)
-                    if store_id not in there
+                    if store_id not in recorded
                 }
             )
         )
 
 
 def _store_of(file: BackupFile) -> int | None:
-    """After which store a file is named."""
+    """Return the store ID in a backup file's name, or None if the name has none."""
     origin = parse_origin(file.name)
     return None if origin is None else origin.store_id

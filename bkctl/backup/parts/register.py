@@ -1,6 +1,6 @@
-"""How a store joins a backup that others take with it, and its share in the election.
+"""Register a store in a multi-machine backup, and run its share of replica selection.
 
-The first part claims the backup's name; the others must have been asked for the same.
+The first store reserves the backup name; all others must use the same settings.
 """
 
 from __future__ import annotations
@@ -35,11 +35,13 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
 
 CLOCK_SKEW_MS = 10_000
-"""How long after a timestamp a running store has all up to it: its machine's clock may err."""
+"""The allowance for clock error before a running store is assumed to have all
+writes up to a time.
+"""
 
 
 class Joined(Struct, frozen=True):
-    """A part that has joined: what is asked for is fixed, and so is who counts so far."""
+    """A registered per-store backup, with its final scope and the replica selection so far."""
 
     scope: Scope
     base: Base
@@ -49,9 +51,11 @@ class Joined(Struct, frozen=True):
 
 
 class Joining:
-    """A `bkctl.cluster.stores.Elect`: called once the store is pinned and its log can be read.
+    """A `bkctl.cluster.stores.Elect` callback, called once the store snapshot and Raft log are
+    open.
 
-    What it takes hold of is let go with `held`. `begun` is in unix seconds, before that was pinned.
+    Its locks are released when `held` closes. `begun` is a time before the snapshot, in Unix
+    seconds.
     """
 
     def __init__(
@@ -64,12 +68,14 @@ class Joining:
         held: contextlib.ExitStack,
     ) -> None:
         self._request, self._storage = request, storage
-        self._begun, self._waiting, self._notify, self._held = begun, waiting, notify, held
-        self._joined: tuple[Scope, Base, _OwnRecords] | None = None
+        self._started_at, self._waiting, self._notify, self._held = begun, waiting, notify, held
+        self._joined: tuple[Scope, Base, _StateFiles] | None = None
         self._quorum: Quorum | None = None
 
     def __call__(self, candidate: Candidate, source: RaftSource) -> None:
-        """Hold the election (`parts.replica_selection`); UsageError for what does not fit."""
+        """Register the store and select replicas; raise UsageError if it does
+        not match the backup.
+        """
         ident, _ = candidate.read()
         given = self._request.source.api_version
         ident = ident if given is None else replace(ident, api_version=given)
@@ -86,7 +92,7 @@ class Joining:
                 replica_statuses,
                 decided,
                 source.is_live,
-                round(self._begun * 1000),
+                round(self._started_at * 1000),
                 records.settings,
                 socket.gethostname(),
                 str(self._request.source.path.absolute()),
@@ -98,7 +104,7 @@ class Joining:
         candidate.finish()
 
     def joined(self, api_version: int) -> Joined:
-        """What came of it; `api_version` is the store's, which its configuration tells, too."""
+        """Return the result of registration, updated with the store's configured `api_version`."""
         assert self._joined is not None
         assert self._quorum is not None
         scope, base, records = self._joined
@@ -113,23 +119,24 @@ class Joining:
     def _check(self, ident: StoreIdent, source: RaftSource) -> None:
         if not ident.store_id or not ident.cluster_id:
             raise UsageError(
-                f"{source.path}: no record tells which store of which cluster this is; --part "
-                "needs one"
+                f"{source.path}: the store has no store ID and cluster ID (StoreIdent record), "
+                "which --part requires"
             )
         end_ts = self._request.scope.end_ts
-        if not is_over(end_ts, self._begun * 1000, is_live=source.is_live):
+        if not is_over(end_ts, self._started_at * 1000, is_live=source.is_live):
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s "
-                f"ago, and {source.path} is in use: what is committed up to then may still be on "
-                "its way; run --part later, or give an earlier one"
+                f"ago, and {source.path} is in use, so commits up to that time may still be in "
+                "flight; run --part later, or specify an earlier --end-ts"
             )
 
-    def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _OwnRecords]:
+    def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _StateFiles]:
         request = self._request
         scope = request.scope.checked_of(ident.api_version, source.path)
         if request.incremental and scope.has_plain_keys:
             raise UsageError(
-                "--part takes raw pairs that have no timestamps in full; leave --incremental out"
+                "--part cannot take incremental backups of RawKV data that has no timestamps; "
+                "remove --incremental"
             )
         subject = subject_of(request, scope, ident.cluster_id, 0)
         base = find_start(request, scope, subject, self._storage)
@@ -148,18 +155,18 @@ class Joining:
         self._held.enter_context(
             folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)
         )
-        _refuse_sealed(folder)  # which may have happened meanwhile, but cannot from here on
-        records = _OwnRecords(folder, ident.store_id, settings_digest(settings), self._notify)
+        _refuse_sealed(folder)  # it may have been sealed before the lock was acquired
+        records = _StateFiles(folder, ident.store_id, settings_digest(settings), self._notify)
         return scope, base, records
 
 
 def is_over(end_ts: int, pinned_ms: float, *, is_live: bool) -> bool:
-    """Whether a store that was pinned then has all that is committed up to a timestamp."""
+    """Return whether a store snapshot taken at `pinned_ms` has every commit up to `end_ts`."""
     return pinned_ms >= physical_ms(end_ts) + (CLOCK_SKEW_MS if is_live else 0)
 
 
 def _claim(folder: PartsFolder, settings: Mapping[str, object]) -> None:
-    """Take the backup's name for this part and all others, or find it taken for them."""
+    """Reserve the backup name for all stores, or check the settings if it is already reserved."""
     backup_dir = folder.backup_dir
     _refuse_sealed(folder)
     if backup_dir.read_claim() is None:
@@ -175,13 +182,15 @@ def _claim(folder: PartsFolder, settings: Mapping[str, object]) -> None:
 def _refuse_sealed(folder: PartsFolder) -> None:
     if folder.backup_dir.is_complete():
         raise UsageError(
-            f"{folder.backup_dir.where} is sealed already; take part in a new one under another "
+            f"{folder.backup_dir.where} is already sealed; start a new backup with a different "
             "--name"
         )
 
 
-class _OwnRecords:
-    """What the other parts of a backup have recorded, and where this store's own goes."""
+class _StateFiles:
+    """Access to the state files of a backup: reads those of other stores and
+    writes this store's.
+    """
 
     def __init__(
         self, folder: PartsFolder, store_id: int, settings: str, notify: Callable[[str], None]
@@ -189,17 +198,17 @@ class _OwnRecords:
         self.folder, self.store_id, self.settings = folder, store_id, settings
         self._notify = notify
         self._before = self._read_before()
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
 
     def _read_before(self) -> PartState | None:
         try:
             return self.folder.read_state(self.store_id)
         except CorruptionError as e:
-            self._notify(f"{e}; it is recorded anew")
+            self._notify(f"{e}; the store's state will be recorded again")
             return None
 
     def others(self) -> Sequence[PartState]:
-        """Of what other parts recorded, what can be read and is of this backup."""
+        """Return the other stores' states that are readable and belong to this backup."""
         found = []
         for store_id in self.folder.store_ids("state"):
             if store_id == self.store_id:
@@ -207,10 +216,12 @@ class _OwnRecords:
             try:
                 state = self.folder.read_state(store_id)
             except CorruptionError as e:
-                self._tell(f"{e}; nothing is known of that store")
+                self._warn_once(f"{e}; that store's state is ignored")
                 continue
             if state is not None and state.settings != self.settings:
-                self._tell(f"the state of store {store_id} is of another backup; it does not count")
+                self._warn_once(
+                    f"the state of store {store_id} belongs to another backup and is ignored"
+                )
             elif state is not None:
                 found.append(state)
         return found
@@ -219,22 +230,24 @@ class _OwnRecords:
         return self.folder.signature(self.store_id)
 
     def record(self, state: PartState) -> None:
-        """Raises UsageError for a copy of a store that is older than another one."""
+        """Write this store's state; raise UsageError if it is older than the
+        one recorded before.
+        """
         if self._before is not None:
             refuse_older_copy(self._before, state, self.folder)
         self.folder.write_state(state)
         self._before = state
 
-    def _tell(self, message: str) -> None:
-        if message not in self._told:
-            self._told.add(message)
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
             self._notify(message)
 
 
 def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) -> None:
-    """Raise UsageError where a store's log is older than its part has recorded, or damaged since.
+    """Raise UsageError if a store's Raft log is older than its recorded state, or is now corrupt.
 
-    A log only grows: of two copies of one store the lesser one must not stand for it.
+    A Raft log only grows, so an older copy of a store must not replace a newer one.
     """
     for replica_status in state.replica_statuses:
         other = before.by_region.get(replica_status.region_id)
@@ -244,14 +257,16 @@ def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) 
             continue
         what = replica_status.trouble
         if not what and _end(replica_status) < _end(other):
-            what = "its log of region {} ends at term {}, index {}, and not at term {}, index {}"
+            what = (
+                "its Raft log of region {} ends at term {}, index {}, and not at term {}, index {}"
+            )
             what = what.format(replica_status.region_id, *_end(replica_status), *_end(other))
         if what:
             raise UsageError(
-                f"{state.db}: an older copy of store {state.store_id}, or one that was damaged "
-                f"since, than {before.db or 'the one'} on {before.host or 'another machine'}, "
-                f"which has taken part in backup {folder.name} already: {what}; give that one, or "
-                "begin anew under another --name"
+                f"{state.db}: this copy of store {state.store_id} is corrupt or older than "
+                f"{before.db or 'the copy'} on {before.host or 'another machine'}, which backup "
+                f"{folder.name} has already used: {what}; specify that copy with --db, or start a "
+                "new backup with a different --name"
             )
 
 

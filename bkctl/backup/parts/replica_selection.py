@@ -1,12 +1,11 @@
-"""A store's share in the election of its fleet: its log is applied as far as is decided, and waits.
+"""Run one store's share of replica selection: apply its Raft log, and wait for the other stores.
 
-    1. apply     what the store knows to be committed
-    2. read      what the other parts have recorded
-    3. apply     as far as all of that decides, until it decides no more
-    4. record    where the store stands now; with a timeout, from 2 on until nothing changes
+    1. apply     the entries that the store knows to be committed
+    2. read      the states that the other stores have recorded
+    3. apply     the entries that these states show to be committed, until there are no more
+    4. record    the store's state; with a timeout, repeat from step 2 until nothing changes
 
-What a part has decided of its own log holds for the moment at which that was pinned: another run
-decides anew.
+The result is valid only for the current store snapshot; another run starts again.
 """
 
 from __future__ import annotations
@@ -23,26 +22,26 @@ from bkctl.errors import CancelledError
 
 _PAUSE_SECONDS = 2.0
 _STEP_SECONDS = 0.2
-# Services tell times by the second: an object may have changed though it looks the same.
+# Storage services report times in whole seconds, so an object can change without appearing to.
 _LOOKS = 8
-# So long a majority waits for the others: whoever comes late may count instead.
+# How long a quorum waits for the remaining stores, whose replicas may be selected instead.
 _GRACE_SECONDS = 60.0
 
 Make = Callable[[tuple[ReplicaStatus, ...], Mapping[int, int]], PartState]
-"""Makes the state of replicas, and of what is decided."""
+"""A function that builds a store's state from its replica statuses and its committed logs."""
 
 
 class PartStateStore(Protocol):
-    """Where the parts of one backup record their states."""
+    """The place where the per-store backups of one backup record their states."""
 
     def others(self) -> Sequence[PartState]:
-        """What other parts have recorded."""
+        """Return the states that the other stores have recorded."""
 
     def others_signature(self) -> object:
-        """What is another one once that has changed."""
+        """Return a value that changes when another store's state changes."""
 
     def record(self, state: PartState) -> None:
-        """Record a state, in place of the one before."""
+        """Record this store's state, replacing the previous one."""
 
 
 def hold(
@@ -53,9 +52,11 @@ def hold(
     *,
     allow_minority: bool,
 ) -> Quorum:
-    """Apply and record, as long as `waiting` lets it; give what is known in the end.
+    """Apply the Raft log and record the store's state until selection is final or `waiting`
+    expires.
 
-    The log of `candidate` was read. Raises CancelledError.
+    Return the latest Quorum. The Raft log of `candidate` must already be read. Raise CancelledError
+    if cancelled.
     """
     decided: dict[int, int] = {}
     found = _each_once(candidate.apply({}))
@@ -79,7 +80,7 @@ def hold(
 
 
 class Waiting:
-    """How long a part waits for others in all; without a timeout not at all."""
+    """The deadline for waiting for other stores; without a timeout there is no waiting."""
 
     def __init__(
         self, timeout: Timeout | None, is_cancelled: Callable[[], bool] = lambda: False
@@ -92,11 +93,13 @@ class Waiting:
 
     @property
     def is_long(self) -> bool:
-        """Whether those who are not needed have had time enough to come."""
+        """Whether the grace period for stores that are not needed for a quorum has expired."""
         return self._timeout is None or self._timeout.clock() >= self._grace_until
 
     def for_change(self, records: PartStateStore, signature: object) -> bool:
-        """Wait until others have recorded something, perhaps; False once the time is up."""
+        """Wait until another store's state may have changed; return False if the timeout has
+        expired.
+        """
         timeout = self._timeout
         if timeout is None:
             return False
@@ -115,7 +118,7 @@ class Waiting:
 
 
 def _each_once(replica_statuses: Iterable[ReplicaStatus]) -> tuple[ReplicaStatus, ...]:
-    """Of a region that comes again, the last counts."""
+    """Return the last status of each Region, dropping earlier duplicates."""
     return tuple(
         {replica_status.region_id: replica_status for replica_status in replica_statuses}.values()
     )

@@ -1,12 +1,13 @@
-"""Seals what the parts of a fleet have taken: checks that it is one whole, and publishes it.
+"""Check that the per-store backups form one complete backup, and finalize it (`bkctl seal`).
 
-1. read     what all parts have recorded; no part may be at work
-2. check    one cluster, one set of settings, each state from after the window, the base
-3. choose   which replicas count, by all that is recorded; nothing may be left to be decided
-4. gather   each range from the part of the store that counts for it, as of the state that counts
-5. publish  as any backup
+1. read      the states of all stores; no per-store backup may be running
+2. check     same cluster and settings, every state newer than the end timestamp, same base
+3. select    replicas from all states; no store may have committed entries left to apply
+4. collect   each range from the store and replica state that is selected for it
+5. finalize  as for any other backup
 
-What is amiss is said store by store, with what to run where; nothing is published then.
+If there are problems, they are reported per store with the command to run, and nothing is
+finalized.
 """
 
 from __future__ import annotations
@@ -48,9 +49,10 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 
 _LOCK_ADVICE = (
-    "; run that part again once the lock's transaction has ended, or take all parts for an earlier "
-    "--end-ts; of a cluster that is dead, take the stores at one place (bkctl backup --db A --db B "
-    "--resolve-locks), where it can be found out"
+    "; run --part for that store again after the lock's transaction has ended, or back up all "
+    "stores with an earlier --end-ts; if the cluster is offline, back up the stores together on "
+    "one machine (bkctl backup --db A --db B --resolve-locks), where the transaction's status "
+    "can be looked up"
 )
 
 
@@ -58,14 +60,16 @@ _NO_BASE = Base(0, "", "")
 
 
 class SealOutcome(Struct, frozen=True):
-    """What came of it: the report (`ok` once it is published), and what is to be run where."""
+    """The result of sealing: the report (`ok` if finalized), and the commands that remain to be
+    run.
+    """
 
     report: Report
     remedies: tuple[str, ...]
 
 
-class _Complaints(Struct):
-    """What is amiss, and the remedy for each store, once."""
+class _Problems(Struct):
+    """The errors found while sealing, and at most one remedy per store."""
 
     errors: list[RangeError] = field(default_factory=list)
     remedies: dict[int, str] = field(default_factory=dict)
@@ -82,41 +86,44 @@ def seal(
     notify: Callable[[str], None] = lambda message: None,
     wait_lock: float = 0.0,
 ) -> SealOutcome:
-    """Publish the backup `name` of its parts, if they make a whole one; else say what is missing.
+    """Finalize backup `name` if its per-store backups are complete; otherwise report what is
+    missing.
 
-    Holds the repository's lock, and those of all parts; waits `wait_lock` seconds for each. Raises
-    UsageError where there is no backup in parts of that name, RepositoryLockedError where a run is
-    at work there, StorageError.
+    Hold the repository lock and every store's lock, waiting up to `wait_lock` seconds for each.
+    Raise UsageError if no `--part` backup has that name, RepositoryLockedError if another run holds
+    a lock, and StorageError if the storage fails.
     """
-    begun = time.time()
+    started_at = time.time()
     folder = PartsFolder(storage, name)
     with contextlib.ExitStack() as held:
         lock = held.enter_context(repository_lock(storage, "seal", notify=notify, wait=wait_lock))
         settings = read_settings(folder)
         for store_id in folder.store_ids("state", "lock"):
             held.enter_context(folder.lock(store_id, "seal", notify, wait_lock))
-        return _Sealing(folder, settings, begun, allow_gaps).run(lock)
+        return _Sealing(folder, settings, started_at, allow_gaps).run(lock)
 
 
 class _Sealing:
-    """One attempt to seal."""
+    """One attempt to check and finalize a backup that was taken with `--part`."""
 
     def __init__(
-        self, folder: PartsFolder, settings: PartSettings, begun: float, allow_gaps: bool
+        self, folder: PartsFolder, settings: PartSettings, started_at: float, allow_gaps: bool
     ) -> None:
         self._folder, self._settings = folder, settings
-        self._begun, self._allow_gaps = begun, allow_gaps
-        self._amiss = _Complaints()
+        self._started_at, self._allow_gaps = started_at, allow_gaps
+        self._problems = _Problems()
         self._plain = False
 
     def run(self, lock: RepositoryLock) -> SealOutcome:
-        """Check, and publish."""
+        """Check the per-store backups, finalize the backup if they are complete, and return the
+        outcome.
+        """
         states = self._states()
         base = self._base(states)
         quorum = Quorum.of(states, allow_minority=self._settings.allow_minority)
-        if not self._amiss.errors:
+        if not self._problems.errors:
             self._check_applied(quorum)
-        if not states or self._amiss.errors or base is None:
+        if not states or self._problems.errors or base is None:
             return self._refused(self._report())
         self._plain = self._settings.has_plain_keys(states[0].ident.api_version)
         plan, cover = self._plan(quorum, base)
@@ -124,60 +131,63 @@ class _Sealing:
         report = self._report(quorum, plan, cover, gathered, base)
         self._check_done(quorum, gathered)
         if not self._allow_gaps:
-            self._amiss.errors += errors_of(cover.uncovered)
-        if self._amiss.errors:
+            self._problems.errors += errors_of(cover.uncovered)
+        if self._problems.errors:
             return self._refused(report)
         return SealOutcome(self._publish(report, gathered, quorum, lock), ())
 
     def _states(self) -> list[PartState]:
-        """All states; what is wrong with any is told."""
+        """Return all readable store states, and record an error for each invalid one."""
         found: list[PartState] = []
         store_ids = self._folder.store_ids("state")
         if not store_ids:
-            self._amiss.add("no part of it has recorded anything yet")
+            self._problems.add(
+                "no store has recorded its state for this backup yet; run bkctl backup "
+                "--part for each store"
+            )
         for store_id in store_ids:
             try:
                 state = self._folder.read_state(store_id)
             except CorruptionError as e:
-                self._amiss.add(f"{e}; run that part again", "corruption")
-                self._amiss.remedies[store_id] = self._first(store_id)
+                self._problems.add(f"{e}; run --part for that store again", "corruption")
+                self._problems.remedies[store_id] = self._first_run_command(store_id)
                 continue
             if state is None:
                 continue
             if problem := self._problem(state, found):
-                self._amiss.add(f"store {store_id}: {problem}")
-                self._amiss.remedies[store_id] = self._again(state)
+                self._problems.add(f"store {store_id}: {problem}")
+                self._problems.remedies[store_id] = self._rerun_command(state)
             found.append(state)
         return found
 
     def _problem(self, state: PartState, before: list[PartState]) -> str:
-        """Why a state does not fit; empty if it does."""
+        """Return the reason why a store's state does not match the backup, or "" if it matches."""
         settings = self._settings
         if state.settings != settings.digest:
-            return "its part was taken with other options or for another window"
+            return "it was backed up with different options or for a different time range"
         if state.ident.cluster_id != settings.cluster_id:
-            return f"it is of cluster {state.ident.cluster_id}, not {settings.cluster_id}"
+            return f"it belongs to cluster {state.ident.cluster_id}, not {settings.cluster_id}"
         if before and state.ident.api_version != before[0].ident.api_version:
-            return "its API version is another than that of the others"
-        # Two clocks: the machine's, and that of the storage, which may tell times by the second.
+            return "its API version differs from that of the other stores"
+        # Use the earlier of the machine's clock and the storage's, which may report whole seconds.
         pinned_ms = min(state.pinned_ms, self._folder.recorded_ms(state.store_id) + 1000)
         if not is_over(settings.end_ts, pinned_ms, is_live=state.is_live):
-            return (
-                "its part was taken before --end-ts was safely past, so that writes may be missing"
-            )
+            return "it was backed up before --end-ts was safely past, so writes may be missing"
         return ""
 
     def _check_applied(self, quorum: Quorum) -> None:
         for store_id in quorum.behind:
             state = quorum.states[quorum.number_of(store_id)]
-            self._amiss.add(
-                f"store {store_id}: by what others have recorded since, more of its log counts "
-                "than its part has applied"
+            self._problems.add(
+                f"store {store_id}: states recorded later by other stores show that it has "
+                "committed Raft log entries that its --part run did not apply"
             )
-            self._amiss.remedies[store_id] = self._again(state)
+            self._problems.remedies[store_id] = self._rerun_command(state)
 
     def _base(self, states: list[PartState]) -> Base | None:
-        """What an incremental backup builds on, if that is still what it would."""
+        """Return the base backup; record an error and return None if another
+        would be selected now.
+        """
         settings = self._settings
         if not settings.base:
             return Base(settings.start_ts, "", "")
@@ -192,12 +202,12 @@ class _Sealing:
         try:
             base = find_base(self._folder.storage, subject, settings.end_ts)
         except UsageError as e:
-            self._amiss.add(str(e))
+            self._problems.add(str(e))
             return None
         if (base.name, base.start_ts) != (settings.base, settings.start_ts):
-            self._amiss.add(
-                f"it builds on {settings.base}, but now {base.note}; take the parts again under "
-                "another --name"
+            self._problems.add(
+                f"the backup was started with base backup {settings.base}, but that has changed "
+                f"({base.note}); back up the stores again with a different --name"
             )
             return None
         return base
@@ -213,23 +223,28 @@ class _Sealing:
         return plan, cover
 
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
-        """Say which ranges are refused, and which are not done, and who is to do them."""
+        """Record an error for each refused or unfinished range, and a remedy for the store
+        concerned.
+        """
         missing = quorum.missing()
         for brange, why in gathered.refused:
             message = why.message
             if quorum.choices[brange.region.id].lacking:
                 message = (
-                    f"{quorum.choices[brange.region.id].lacking}: what is acknowledged cannot be "
-                    "known; take those stores' parts, too"
+                    f"{quorum.choices[brange.region.id].lacking}: without a Raft quorum, the "
+                    "acknowledged writes are unknown; run --part for the missing stores too"
                 )
             self._add(
                 brange.region.id, (brange.raw_start_key, brange.raw_end_key), why.kind, message
             )
             for store_id in missing:
-                self._amiss.remedies[store_id] = self._first(store_id)
+                self._problems.remedies[store_id] = self._first_run_command(store_id)
         names = [file.name for file in gathered.result.files]
         if len(set(names)) < len(names):
-            self._amiss.add("two ranges name the same file; take the parts under another --name")
+            self._problems.add(
+                "two ranges refer to the same file; back up the stores again with a "
+                "different --name"
+            )
         reports: dict[int, Report | None] = {}
         for brange in gathered.left:
             state = quorum.states[brange.view]
@@ -237,19 +252,22 @@ class _Sealing:
                 reports[state.store_id] = self._folder.read_report(state.store_id)
             keys = brange.raw_start_key, brange.raw_end_key
             kind, message = _why_not_done(reports[state.store_id], brange.region.id)
-            text = f"the replica on store {state.store_id} counts, whose part has not done it"
+            text = (
+                f"the selected replica is on store {state.store_id}, whose --part run has not "
+                "backed up this range"
+            )
             if kind == KeyIsLockedError.kind:
                 message += _LOCK_ADVICE
             self._add(brange.region.id, keys, kind, f"{text}{message and f': {message}'}")
-            self._amiss.remedies[state.store_id] = self._again(state)
+            self._problems.remedies[state.store_id] = self._rerun_command(state)
 
     def _add(self, region_id: int, keys: tuple[bytes, bytes], kind: str, message: str) -> None:
-        self._amiss.errors.append(RangeError(region_id, *keys, kind, message))
+        self._problems.errors.append(RangeError(region_id, *keys, kind, message))
 
-    def _again(self, state: PartState) -> str:
+    def _rerun_command(self, state: PartState) -> str:
         return run_again(state, self._settings.all, self._folder.storage.url, self._folder.name)
 
-    def _first(self, store_id: int) -> str:
+    def _first_run_command(self, store_id: int) -> str:
         return run_first(store_id, self._settings.all, self._folder.storage.url, self._folder.name)
 
     def _report(
@@ -260,7 +278,7 @@ class _Sealing:
         gathered: Gathered | None = None,
         base: Base = _NO_BASE,
     ) -> Report:
-        """The report as it would be if nothing were amiss."""
+        """Build the report with status `ok`; `_refused` changes it if there are errors."""
         settings = self._settings
         report = Report(
             name=self._folder.name,
@@ -271,7 +289,7 @@ class _Sealing:
             cluster_id=settings.cluster_id,
             storage=self._folder.storage.url,
             codec=settings.codec,
-            started_at=self._begun,
+            started_at=self._started_at,
             base=settings.base,
             base_end_ts=base.start_ts if base.name else 0,
             base_sha256=base.sha256,
@@ -306,17 +324,21 @@ class _Sealing:
         return with_figures(report, gathered.result)
 
     def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
-        """What is covered, complete through what the part says whose store counts for it."""
-        told = [(self._settings.end_ts, ALL_KEYS)]
+        """Return the covered key ranges, each with the recovery point that its store reported."""
+        recovery_points = [(self._settings.end_ts, ALL_KEYS)]
         wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]
         views = by_view(wanted, len(quorum.states))
         for state, ranges in zip(quorum.states, views, strict=True):
             own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
-            told += self._told_by(state, own)
-        return Through.of(told).told(cover.covered)
+            recovery_points += self._recovery_points_of_store(state, own)
+        return Through.of(recovery_points).told(cover.covered)
 
-    def _told_by(self, state: PartState, own: KeySet) -> Iterator[tuple[int, KeySet]]:
-        """What a part says of its `own` keys; of what it says nothing of, nobody knows."""
+    def _recovery_points_of_store(
+        self, state: PartState, own: KeySet
+    ) -> Iterator[tuple[int, KeySet]]:
+        """Yield (recovery point, keys) for a store's `own` keys; 0 for keys
+        that its report omits.
+        """
         report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}
         for each in (report and report.covered) or ():
@@ -334,10 +356,10 @@ class _Sealing:
         report = structs.replace(
             report,
             status=status,
-            errors=tuple(self._amiss.errors),
-            seconds=round(time.time() - self._begun, 3),
+            errors=tuple(self._problems.errors),
+            seconds=round(time.time() - self._started_at, 3),
         )
-        remedies = self._amiss.remedies
+        remedies = self._problems.remedies
         return SealOutcome(report, tuple(remedies[store_id] for store_id in sorted(remedies)))
 
     def _publish(
@@ -364,8 +386,8 @@ class _Sealing:
             lock.check()
             if self._folder.store_ids("state") != [state.store_id for state in quorum.states]:
                 raise StorageError(
-                    f"{self._folder.backup_dir.where}: another store has taken part meanwhile; "
-                    "nothing is published, seal it again"
+                    f"{self._folder.backup_dir.where}: another store joined the backup while it "
+                    "was being sealed, so it was not finalized; run bkctl seal again"
                 )
 
         asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
@@ -373,13 +395,13 @@ class _Sealing:
             meta, notes = with_schemas(self._folder.backup_dir, meta, report.covered or ())
             report = structs.replace(report, notes=(*report.notes, *notes))
         report = self._folder.backup_dir.publish(meta, report, check)
-        with contextlib.suppress(StorageError):  # the backup counts already
+        with contextlib.suppress(StorageError):  # the backup is already finalized
             self._folder.clear(file.name for file in files)
         return report
 
 
 def _why_not_done(report: Report | None, region_id: int) -> tuple[str, str]:
-    """What a part's last run said of a region: an error's kind and text."""
+    """Return the kind and message of the error that a store's last run reported for a Region."""
     for error in report.errors if report is not None else ():
         if error.region_id == region_id and error.kind in KINDS:
             return error.kind, error.message
@@ -390,7 +412,9 @@ _PLACE = "PATH"
 
 
 def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _PLACE) -> str:
-    """The command line that takes a part of the backup that was begun with `settings`."""
+    """Return the `bkctl backup --part` command line for a backup that was
+    started with `settings`.
+    """
     words = ["--db", db, "--region-map", "store", "--storage", url, "--name", name]
     if settings.get("base"):
         words.append("--incremental")
@@ -419,11 +443,11 @@ def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _P
 
 
 def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
-    """What to run for a store whose part is known."""
+    """Return the host and command for repeating the backup of a store with a recorded state."""
     command = command_of(settings, url, name, state.db or _PLACE)
     return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"
 
 
 def run_first(store_id: int, settings: Mapping[str, object], url: str, name: str) -> str:
-    """What to run for a store of which nothing is recorded."""
+    """Return the command for backing up a store that has no recorded state."""
     return f"on the machine of store {store_id}: {command_of(settings, url, name)}"

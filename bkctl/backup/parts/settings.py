@@ -1,4 +1,4 @@
-"""The settings that all parts of a backup have, as the first of them wrote them down."""
+"""Read the settings that all per-store backups share, as the first one recorded them."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _Text = Annotated[str, Meta(max_length=1024)]
 
 
 class PartSettings(Struct, frozen=True):
-    """What the parts were asked for; `all` is that as it was written down.
+    """The shared settings of the per-store backups; `all` is the mapping as it was recorded.
 
-    Keys are raw user keys, `family` is the column family of raw ones and else empty.
+    Keys are raw user keys. `family` is the column family of a RawKV backup, and is otherwise empty.
     """
 
     cluster_id: Count
@@ -40,7 +40,7 @@ class PartSettings(Struct, frozen=True):
 
     @property
     def digest(self) -> str:
-        """What stands for them in a part's state."""
+        """The digest that identifies these settings in each store's state."""
         return settings_digest(self.all)
 
     @property
@@ -57,37 +57,43 @@ class PartSettings(Struct, frozen=True):
 
 
 def read_settings(parts_folder: PartsFolder) -> PartSettings:
-    """Read them; UsageError where no backup of that name is to be sealed, CorruptionError."""
+    """Read the shared settings from the backup's in-progress marker.
+
+    Raise UsageError if there is no unsealed `--part` backup of that name, and CorruptionError if
+    the settings are invalid.
+    """
     backup_dir = parts_folder.backup_dir
     if backup_dir.is_complete():
         raise UsageError(f"{backup_dir.where} is complete; there is nothing to seal")
     claim = backup_dir.read_claim()
     if claim is None:
         raise UsageError(
-            f"{backup_dir.where} was never begun; see what there is with bkctl list, and take its "
-            "parts with bkctl backup --part"
+            f"{backup_dir.where} was never started; check the name with bkctl list, or start the "
+            "backup with bkctl backup --part"
         )
     if (parsed := parse_claim(claim)) is not None and parsed.is_deleted:
-        raise UsageError(f"{backup_dir.where} is half deleted; let bkctl prune finish that")
+        raise UsageError(
+            f"{backup_dir.where} is partially deleted; run bkctl prune to finish deleting it"
+        )
     settings = settings_in(claim)
     if settings.get(PART_SETTING) is not True:
         raise UsageError(
-            f"{backup_dir.where} was not begun in parts; take it up again with bkctl backup "
-            "--resume, or leave it to bkctl prune"
+            f"cannot seal {backup_dir.where}: it was not started with --part; resume it with "
+            "bkctl backup --resume, or remove it with bkctl prune"
         )
     try:
         return _parse(settings)
     except ValueError:
         raise CorruptionError(
-            f"{backup_dir.where}: its settings (backup.lock) are damaged; take the parts again "
-            "under another --name"
+            f"{backup_dir.where}: the backup's settings (backup.lock) are corrupt; back up the "
+            "stores again with a different --name"
         ) from None
 
 
 def _parse(settings: dict[str, Any]) -> PartSettings:
     found = convert({**settings, "all": settings}, PartSettings)
     if max(len(found.start_key), len(found.end_key)) > _MAX_KEY:
-        raise ValueError("no key")
+        raise ValueError("the start key or end key is too long")
     if found.start_ts > found.end_ts or b"" < found.end_key <= found.start_key:
-        raise ValueError("nothing is asked for")
+        raise ValueError("the time range or key range is empty")
     return found

@@ -1,4 +1,4 @@
-"""What a part of a backup records of its store: who it is, and where each region's log stands.
+"""Encode and parse a store's state file: its identity, and the Raft log position of each Region.
 
     <backup>/parts/store-4.state
         SHA-256 of the rest, 64 hexadecimal digits | newline |
@@ -8,13 +8,13 @@
           "last_term", "term", "entries", "size", "completeness", "trouble", "merge_target",
           "decided"}...]}
 
-`pinned_at` is the machine's clock right before the store was pinned, in milliseconds since 1970.
-`settings` is the SHA-256 of those that the backup was begun with. Keys are encoded ones, in
-hexadecimal; `voters` and `outgoing` are stores' ids with spaces between them, `peers` and
-`merge_target` pairs of numbers with a colon. `decided` is the conf_ver of the peers who decided
-that all of the log counts (`bkctl.cluster.replica_selection`), null where nobody did.
+`pinned_at` is the machine's time just before the store snapshot, in Unix milliseconds. `settings`
+is the SHA-256 of the backup's settings. Keys are encoded keys in hexadecimal. `voters` and
+`outgoing` are space-separated store IDs; `peers` and `merge_target` are colon-separated pairs of
+numbers. `decided` is the conf_ver of the peers that showed the entire log to be committed
+(`bkctl.cluster.replica_selection`), or null.
 
-Anyone may have written such an object: it is read within bounds, and each field as what it must be.
+The file is untrusted input: its size is limited, and every field is validated.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ AsOf = tuple[int, ...]
 
 
 class PartState(Struct, frozen=True):
-    """A store as its part has recorded it; `ident` and `region_records` are as of that.
+    """A store's identity and replica statuses, as recorded by its per-store backup.
 
-    `pinned_ms` is in milliseconds since 1970, by the clock of `host`; `decided` is by region.
+    `pinned_ms` is the snapshot time in Unix milliseconds, by the clock of `host`. `decided` maps
+    Region ID to the conf_ver under which the Region's entire Raft log is known to be committed.
     """
 
     ident: StoreIdent
@@ -68,11 +69,12 @@ class PartState(Struct, frozen=True):
 
     @property
     def store_id(self) -> int:
-        """The store's id."""
         return self.ident.store_id
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Roles are not told."""
+        """Yield the key and RegionLocalState record of each replica with data,
+        without peer roles.
+        """
         for replica_status in self.replica_statuses:
             if replica_status.has_data:
                 epoch = RegionEpoch(replica_status.conf_ver, replica_status.version)
@@ -88,9 +90,10 @@ class PartState(Struct, frozen=True):
                 yield region_state_key(replica_status.region_id), record
 
     def as_of(self, region_id: int) -> AsOf:
-        """What tells the region's data here from the same at another moment; empty for none.
+        """Return a tuple that identifies the state of a Region's replica, or () if there is no
+        replica.
 
-        A log's last term and index stand for all of it.
+        The last term and index identify the entire Raft log.
         """
         replica_status = self.by_region.get(region_id)
         if replica_status is None:
@@ -101,7 +104,7 @@ class PartState(Struct, frozen=True):
         )
 
     def encode(self) -> bytes:
-        """The object's content."""
+        """Return the content of the state file: a SHA-256 line followed by JSON."""
         document = {
             "format": _FORMAT,
             "store_id": self.ident.store_id,
@@ -119,7 +122,7 @@ class PartState(Struct, frozen=True):
 
 
 class _Region(ReplicaStatus, frozen=True, kw_only=True):
-    """A region as it is written, but for numbers in texts; see `_shaped`."""
+    """A Region's entry in the state file, after `_shaped` has parsed its lists of numbers."""
 
     region_id: Count = field(name="id")
     state: Literal["normal", "applying", "tombstone", "merging", "unavailable", "absent", "unknown"]
@@ -132,7 +135,7 @@ class _Region(ReplicaStatus, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if max(len(self.start_key), len(self.end_key)) > _MAX_KEY:
-            raise ValueError("a key is too long")
+            raise ValueError("a region's start key or end key is too long")
 
 
 class _StateDocument(Struct, frozen=True):
@@ -149,19 +152,23 @@ class _StateDocument(Struct, frozen=True):
 
 
 def settings_digest(settings: object) -> str:
-    """What stands in a state for the settings that its backup was begun with."""
+    """Return the SHA-256, in hexadecimal, that identifies a backup's settings in a state file."""
     return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
 def read_digest(stored: StoredObject, where: str) -> bytes:
-    """What a state begins with, which tells it from any other; CorruptionError if it is cut."""
+    """Read the checksum line that identifies a state file; raise CorruptionError if it is
+    truncated.
+    """
     if stored.size < _DIGEST_SIZE:
-        raise CorruptionError(f"{where}: is cut short")
+        raise CorruptionError(f"{where}: the state file is truncated")
     return stored.part(0, _DIGEST_SIZE).take(_DIGEST_SIZE)
 
 
 def read_state(stored: StoredObject, where: str) -> PartState:
-    """Read a state; `where` says in errors what it is. Raises CorruptionError."""
+    """Verify and parse a state file; raise CorruptionError, prefixed with `where`, if it is
+    invalid.
+    """
     known = read_digest(stored, where)
     digest = hashlib.sha256()
     body = stored.part(_DIGEST_SIZE, stored.size)
@@ -169,13 +176,17 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         digest.update(piece)
         body.skip(len(piece))
     if known != digest.hexdigest().encode() + b"\n":
-        raise CorruptionError(f"{where}: is damaged (its checksum is wrong)")
+        raise CorruptionError(f"{where}: the state file is corrupt (its checksum is wrong)")
     body = stored.part(_DIGEST_SIZE, stored.size)
     document = read_struct(body, _StateDocument, where, stored.size, shape=_shaped)
     if document.format != _FORMAT:
-        raise CorruptionError(f"{where}: format {document.format} is not known; use a newer bkctl")
+        raise CorruptionError(
+            f"{where}: unknown state file format {document.format}; use a newer bkctl"
+        )
     if document.api_version not in API_NAMES:
-        raise CorruptionError(f"{where}: API version {document.api_version} is not known")
+        raise CorruptionError(
+            f"{where}: unknown API version {document.api_version} in the state file"
+        )
     regions = {region.region_id: region for region in document.regions}
     return PartState(
         StoreIdent(document.cluster_id, document.store_id, document.api_version),
@@ -219,7 +230,9 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
 
 
 def _shaped(entry: Any) -> Any:
-    """An entry with its numbers, which are written as texts, so that it is read quickly."""
+    """Parse the lists of numbers in a Region entry, which are stored as strings
+    for faster reading.
+    """
     if not isinstance(entry, dict):
         return entry
     targets = _numbers(entry, "merge_target")
@@ -232,12 +245,12 @@ def _shaped(entry: Any) -> Any:
 
 
 def _numbers(entry: dict[str, object], name: str) -> list[int | list[int]]:
-    """The numbers of a text, and its pairs of them."""
+    """Parse the field `name` as space-separated integers or colon-separated integer pairs."""
     words = [word.split(":") for word in convert(entry.get(name), _Text).split()]
     return [list(map(_number, word)) if word[1:] else _number(word[0]) for word in words]
 
 
 def _number(digits: str) -> int:
     if not (digits.isascii() and digits.isdecimal()) or int(digits) >= 1 << 64:
-        raise FieldError(f"{digits[:30]!a} is no number of 64 bits")
+        raise FieldError(f"{digits[:30]!a} is not an unsigned 64-bit integer")
     return int(digits)

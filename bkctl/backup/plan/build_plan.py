@@ -1,4 +1,4 @@
-"""Plans what a backup reads: the ranges, in which view, and the files of it."""
+"""Plan the key ranges of a backup, and the store snapshots and SST files to read them from."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Regions(Struct, frozen=True):
-    """Where the regions of a plan come from: a map, or what was chosen among the stores."""
+    """The Regions of a plan, from a Region map or from replica selection among the stores."""
 
     region_map: RegionMap
     skipped: tuple[Skipped, ...]
@@ -40,9 +40,9 @@ class Regions(Struct, frozen=True):
 
 
 class CheckedPlan(Struct, frozen=True):
-    """A plan, and what of it the stores are not to be read for.
+    """A plan, together with the ranges that must not be read from their stores.
 
-    `notes` say how often it was made again, and by whose word.
+    `notes` tell the user how often the plan was rebuilt, and from which Region metadata.
     """
 
     regions: Regions
@@ -54,7 +54,7 @@ class CheckedPlan(Struct, frozen=True):
 def plan_regions(
     regions: Regions, window: tuple[bytes, bytes], store_id: int | None, *, is_raw: bool
 ) -> Plan:
-    """The plan for a window of raw user keys; each range has the number of its store."""
+    """Plan the ranges for a range of raw user keys, assigning each the index of its store."""
     chosen = regions.chosen
     plan = make_plan(None if chosen else store_id, *window, regions.region_map, is_raw)
     ranges: Iterable[BackupRange] = plan.ranges
@@ -72,10 +72,11 @@ def plan_reads(
     find: FindChanges = find_changes_here,
     lost: Sequence[UncoveredKeys] = (),
 ) -> ReadPlan:
-    """What to read of a plan: incrementally, only what `find` says can have changed since `base`.
+    """Return the ranges and files to read for a checked plan.
 
-    Ranges that the stores are not to be read for are refused: they are failures from the start.
-    Of keys that are `lost` no records are read, and of regions that are, nothing at all.
+    An incremental backup reads only the ranges that `find` reports as possibly changed since the
+    base. Refused ranges become failures from the start. No records are read for `lost` keys, and
+    lost Regions are not read at all.
     """
     scope, stores, base = job.scope, job.stores, job.base
     regions, plan = found.regions, found.plan
@@ -89,33 +90,38 @@ def plan_reads(
     planned = {brange.region.id for brange in plan.ranges}
     minority = [] if chosen is None else [each for each in chosen.minority if each in planned]
     if scope.compares:
-        # In full, but for what turns out to be unchanged.
+        # Back up each range in full, unless its digest shows that it is unchanged.
         ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
         plan = structs.replace(plan, ranges=tuple(ranges))
     elif base.name:
         plan = since_base(plan, base.there, base.whole, scope.has_plain_keys)
-        if anew := sum(brange.takes_all for brange in plan.ranges):
-            notes.append(f"{anew} ranges are taken in full, as {base.name} did not cover them")
+        if full_count := sum(brange.takes_all for brange in plan.ranges):
+            notes.append(
+                f"{full_count} ranges are backed up in full, because base backup {base.name} "
+                "does not cover them"
+            )
         if compared := sum(brange.is_compared for brange in plan.ranges):
             notes.append(f"{compared} ranges are compared with {base.name}, as {base.doubt}")
     asked = scope.asked
     if scope.keys is not None:
         plan = limited_to(plan, asked, scope.has_plain_keys)
-    told = told_apart(lost, asked)
-    if unreadable := KeySet.of(each.keys for each in told if each.region_id):
+    lost_keys = told_apart(lost, asked)
+    if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
         asked -= unreadable
         plan = limited_to(plan, asked, scope.has_plain_keys)
     plan, reads = reads_of(plan, job, find)
     cover = cover_of(plan, asked, scope.start_ts, scope.has_plain_keys)
-    cover = structs.replace(cover, covered=without(cover.covered, told))
+    cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
     has_schemas = find_schemas(job, reads, cover.covered)
     return ReadPlan(
-        plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, told
+        plan, reads, cover, refused, replicas, tuple(notes), tuple(minority), has_schemas, lost_keys
     )
 
 
 def may_have_schemas(files: Iterable[LiveFile]) -> bool:
-    """Whether files of a store can hold TiDB's schemas; nothing is read for it."""
+    """Return whether any of the SST files can contain TiDB meta keys, judging
+    by key range alone.
+    """
     start, end = (b"z" + encode(key) for key in (META, META_END))
     return any(
         file.family == "write" and file.largest_key >= start and file.smallest_key < end
@@ -124,7 +130,7 @@ def may_have_schemas(files: Iterable[LiveFile]) -> bool:
 
 
 def may_have_schemas_in(stores: Stores) -> bool:
-    """Whether any file of some stores can hold TiDB's schemas."""
+    """Return whether any SST file of the stores can contain TiDB meta keys."""
     is_v1 = stores.ident.api_version == API_V1
     return is_v1 and may_have_schemas(
         file for source in stores.sources for file in source.live_files()
@@ -132,21 +138,23 @@ def may_have_schemas_in(stores: Stores) -> bool:
 
 
 def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[CoveredKeys]) -> bool:
-    """Whether br is to be told of TiDB's tables: if a full backup covers all their schemas.
+    """Return whether to write table schemas for br, which needs a full backup of all TiDB meta
+    keys.
 
-    Raises UsageError where that was asked for, and cannot be.
+    Raise UsageError if `--schemas` was specified but is not possible.
     """
     from bkctl.backup.finalize.br_schemas import is_for_tables
 
     request, scope = job.request, job.scope
-    # Names and structures of tables would be plain beside what is encrypted.
+    # Table names and definitions would be stored in plaintext next to the encrypted data.
     if request.schemas is False or (request.schemas is None and request.cipher):
         return False
     if request.storage.is_archive:
         if request.schemas:
             raise UsageError(
-                "--schemas: they are read out of the backup's files, which this storage-class does "
-                "not allow at once; leave one of them out"
+                "cannot use --schemas with an archive storage-class: the schemas are read back "
+                "from the backup's files, which this class does not allow immediately; remove "
+                "--schemas or the storage-class"
             )
         return False
     files = (file for read in reads for file in read.files)
@@ -154,8 +162,8 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
     found = is_for and may_have_schemas(files)
     if request.schemas and not found:
         raise UsageError(
-            "--schemas: only a full backup that covers all keys from m to n has them, and this "
-            "one does not; leave it out"
+            "cannot use --schemas: it requires a full backup that contains TiDB's meta keys (all "
+            "keys from m to n), and this backup does not; remove --schemas"
         )
     return found
 
@@ -163,17 +171,19 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
 def reads_of(
     plan: Plan, job: Job, find: FindChanges = find_changes_here
 ) -> tuple[Plan, tuple[StoreReads, ...]]:
-    """The plan without what cannot have changed, and what is read of each store."""
+    """Return the plan without its unchanged ranges, and the snapshot and files
+    to read per store.
+    """
     scope, stores = job.scope, job.stores
     families = (scope.family,) if scope.is_raw else ("write", "default")
-    is_short = scope.kind == "incr" and not job.reads_all and not scope.is_raw
+    skips_unchanged = scope.kind == "incr" and not job.reads_all and not scope.is_raw
     parts: list[Plan] = []
     reads: list[StoreReads] = []
     for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
         files = [file for file in source.live_files() if file.family in families]
         db_dir = source.db_dir
-        if is_short:
+        if skips_unchanged:
             part, unread = without_unchanged(part, source, scope.start_ts, scope.end_ts, find)
             left_out = set(unread)
             files = [file for file in files if file not in left_out]
@@ -187,12 +197,12 @@ def reads_of(
 
 
 def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
-    """What workers open of a store to read all of it."""
+    """Return the reference that workers use to open a store snapshot with all of its files."""
     return StoreSnapshotRef(source.db_dir, source.path, store_id, source.db_dir, source.place)
 
 
 def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:
-    """The plan without what cannot have changed in a window of timestamps."""
+    """Return the plan without the ranges that cannot have changed in (start_ts, end_ts]."""
     parts = []
     for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
@@ -217,10 +227,10 @@ def _joined(plan: Plan, parts: list[Plan]) -> Plan:
 def find_refused(
     plan: Plan, regions: Regions, stores: Stores, store_id: int | None
 ) -> list[Mismatch]:
-    """The ranges that the stores are not to be read for, each once.
+    """Return the planned ranges that must not be read, each once with its reason.
 
-    Their own records say something else than the map, their raft log cannot be applied, or too few
-    of a region's voters are available.
+    A range is refused if the store's Region metadata contradicts the Region map, if its Raft log
+    cannot be applied, or if its Region has no quorum.
     """
     if regions.chosen is not None:
         refused = regions.chosen.refused
@@ -246,6 +256,9 @@ def _notes(origin: Origin, source: OpenStore) -> list[str]:
     if origin != "none" or not source.has_region_records():
         return []
     return [
-        "without a region map, nothing tells of which regions this store has all there is: "
-        "what other stores lead, or it has not applied yet, may be missing"
+        (
+            "without a region map, it is unknown which regions are up to date on this store: "
+            "writes to regions led by other stores, and writes that this store has not applied yet, "
+            "may be missing"
+        )
     ]

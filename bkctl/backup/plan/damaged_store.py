@@ -1,9 +1,10 @@
-"""Backs up what is left of a damaged store: keys that nobody knows enough of are left out.
+"""Back up the readable keys of a corrupt store (`--skip-damaged`), and omit the others.
 
-    before the run    what damaged files cost, and regions whose logs cannot be applied
-    in the run        keys whose records turn out to make no sense, one by one
+    before the run    omit the keys of corrupt files, and Regions whose Raft log cannot be applied
+    during the run    omit keys with invalid records, one at a time
 
-A key is left out as a whole: what older files have of it may be out of date, or deleted by now.
+All versions of an affected key are omitted, because those in older files may be outdated or
+deleted.
 """
 
 from __future__ import annotations
@@ -43,34 +44,37 @@ if TYPE_CHECKING:
     from bkctl.store.snapshot.damaged_files import LostKeys
 
 SUFFIX = "-partial"
-"""What the name of a backup ends with that lacks keys for damage."""
+"""The name suffix of a backup from which keys are missing because of corruption."""
 
-# So often a range is begun again without one more key; then the rest of it is given up.
+# How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
 
 
 def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
-    """Raise UsageError for what cannot go with --skip-damaged."""
+    """Raise UsageError if `--skip-damaged` is combined with an option that it does not support."""
     if not request.source.salvages:
         return
     scope = request.scope
     for what, is_asked in (
-        ("an incremental backup, which has to have all that changed", scope.kind == "incr"),
-        ("an incremental backup, which has to have all that changed", request.incremental),
-        ("several stores: leave the damaged one out, or back it up alone", bool(request.others)),
+        ("an incremental backup, which must contain every change", scope.kind == "incr"),
+        ("an incremental backup, which must contain every change", request.incremental),
+        (
+            "several stores; remove the corrupt store from --db, or back it up alone",
+            bool(request.others),
+        ),
         ("--filter", request.tables is not None),
         ("--executor or --part", not is_local),
     ):
         if is_asked:
-            raise UsageError(f"--skip-damaged cannot go with {what}")
+            raise UsageError(f"--skip-damaged cannot be used with {what}")
 
 
 def take_losses(
     job: Job, found: CheckedPlan, is_cancelled: Callable[[], bool]
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
-    """The plan, and what it is to do without, where that is asked for.
+    """With `--skip-damaged`, return the plan and the keys that must be omitted from it.
 
-    That are the keys of damaged files, and regions whose raft logs cannot be applied.
+    These are the keys of corrupt files, and of Regions whose Raft logs cannot be applied.
     """
     if not job.request.source.salvages:
         return found, ()
@@ -90,7 +94,7 @@ def take_losses(
 def _find_losses(
     scope: Scope, source: Source, is_cancelled: Callable[[], bool]
 ) -> tuple[UncoveredKeys, ...]:
-    """The raw user keys that damaged files cost, in any order; they may overlap."""
+    """Return the raw user key ranges lost to corrupt files; they are unordered and may overlap."""
     records = [
         each for each in source.lost if each.family in scope.families and not each.only_values
     ]
@@ -120,10 +124,13 @@ def _find_values(
     lost: Sequence[LostKeys],
     is_cancelled: Callable[[], bool],
 ) -> Iterator[UncoveredKeys]:
-    """The keys whose values in `default` are lost, or in its blob files, of which all are read."""
+    """Yield the keys whose values are lost from the default CF or from its blob files.
+
+    If the store has blob files, all of them are read.
+    """
     from bkctl.mvcc.check.lost_values import LostValues
 
-    # What leads to a value may lie before it: its commit_ts is greater than its start_ts.
+    # A write record can sort before its value, because its commit_ts is greater than its start_ts.
     is_plain = scope.has_plain_keys
     spans = _joined(keys_span(each.keys, is_plain) for each in _as_raw(lost, scope))
     if source.blob_files:
@@ -157,19 +164,21 @@ def _finder() -> Callable[[LostValues], Iterator[list[Interval]]]:
 
 
 def _joined(intervals: Iterable[Interval]) -> list[Interval]:
-    """Disjoint intervals in order, of those that hold user data."""
+    """Clip the intervals to the data key space, and merge them into sorted, disjoint intervals."""
     inside = (KeyRange(max(lower, b"z"), min(upper, b"{")) for lower, upper in intervals)
     return [(keys.start_key, keys.end_key) for keys in KeySet.of(inside).ranges]
 
 
 def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
-    # The data key's records may have timestamps behind it.
+    # The stored keys may have a timestamp appended to this data key.
     found = (each.why for each in lost if each.lower[: len(key)] <= key < each.upper)
-    return next(found, "its value cannot be read")
+    return next(found, "the key's value cannot be read")
 
 
 def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
-    """What a claim says of lost keys: an unfinished backup goes on only if they are the same."""
+    """Return a digest of the lost keys as a setting, so that a resumed run must
+    lose the same keys.
+    """
     digest = hashlib.sha256()
     for each in lost:
         for key in (each.keys.start_key, each.keys.end_key):
@@ -178,7 +187,7 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
 
 
 def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
-    """Write down for workers of which data keys no records are to be read."""
+    """Write the data key ranges that workers must skip to a file, and return its path."""
     from bkctl.store.scan.excluded_keys import HiddenKeys
 
     return source.add_file("hidden", HiddenKeys(lost, scope.families).write())
@@ -187,10 +196,12 @@ def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
 def give_up(
     result: RunResult, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
 ) -> RunResult:
-    """Leave out the keys that a run failed on for damage, and back up the others around them.
+    """Retry the ranges that failed on corruption without the failing keys; return the merged
+    result.
 
-    They are added to the result's `lost`. With `with_locked`, keys are among them whose locks
-    nobody can decide. Each round reads less than the one before, so there is nothing to wait for.
+    The omitted keys are added to the result's `lost`. With `with_locked`, keys whose transaction
+    locks cannot be resolved are omitted too. Each round reads less than the previous one, so there
+    is no pause between rounds.
     """
     kinds = {CorruptionError.kind, *([LOCKED] if with_locked else [])}
     for round_number in range(_ROUNDS + 1):
@@ -214,15 +225,15 @@ def give_up(
 
 
 def _around(failure: RangeFailure) -> Iterator[BackupRange]:
-    """What lies before, and behind, the key that a range failed on; nothing if none is known."""
+    """Yield the ranges before and after the key that caused a failure; nothing if it is unknown."""
     if failure.raw_key is None:
         return
     brange = failure.backup_range
-    key, behind = (
+    key, next_key = (
         each if brange.is_raw else encode(each)
         for each in (failure.raw_key, failure.raw_key + b"\0")
     )
     if brange.start_key < key:
         yield replace(brange, end_key=key)
-    if not brange.end_key or behind < brange.end_key:
-        yield replace(brange, start_key=behind)
+    if not brange.end_key or next_key < brange.end_key:
+        yield replace(brange, start_key=next_key)

@@ -1,4 +1,4 @@
-"""Opens the stores of a request, if they are ones that can be backed up so."""
+"""Open the stores of a backup request, and check that they support the requested backup."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 
 
 class Opened:
-    """A context manager: stores that can be pinned anew, as `stores`."""
+    """A context manager that holds open `stores` and can replace their
+    snapshots with newer ones.
+    """
 
     def __init__(self, open_them: Callable[[], Stores]) -> None:
-        """Open them; raises what `open_them` raises."""
+        """Open the stores by calling `open_them`, whose errors propagate."""
         self._open_them = open_them
         self.stores = open_them()
 
@@ -30,9 +32,11 @@ class Opened:
         self.stores.close()
 
     def renew(self) -> bool:
-        """Pin the stores as they are now; False if none of them runs, and so can have changed.
+        """Take new snapshots of the stores; return False, and do nothing, if none of them is
+        running.
 
-        Raises what opening them raises, and SourceError if they are others now.
+        Raise SourceError if a directory now holds a different store, and any error of opening a
+        store.
         """
         if not any(source.is_live for source in self.stores.sources):
             return False
@@ -40,7 +44,10 @@ class Opened:
         self.stores.close()
         self.stores = self._open_them()
         if [source.ident for source in self.stores.sources] != idents:
-            raise SourceError(f"{self.stores.path}: another store is there now; try again")
+            raise SourceError(
+                f"{self.stores.path}: the directory now holds a different store than when the "
+                "backup started; run the backup again"
+            )
         return True
 
 
@@ -50,10 +57,10 @@ def open_request(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Stores:
-    """The stores, pinned; `notify` is told what had to be assumed.
+    """Snapshot and return the request's stores; `notify` receives warnings about assumed settings.
 
-    Raises SourceError for what cannot be backed up, ClusterError where garbage collection was not
-    held back as it was to be, and what the executor raises.
+    Raise SourceError if a store cannot be backed up, ClusterError if the service GC safe point was
+    lost, and any error of the executor.
     """
     stores = executor.open_stores(
         (request.source, *request.others),
@@ -77,6 +84,6 @@ def _check(stores: Stores, request: BackupRequest, notify: Callable[[str], None]
     for source in stores.sources:
         if scope.is_raw and not source.is_ttl_known:
             notify(
-                f"{source.path}: there is no last_tikv.toml to tell whether values end in an "
-                "expiry; taken as API V1, where they do not (--api-version says otherwise)"
+                f"{source.path}: last_tikv.toml is missing, so it is unknown whether RawKV values "
+                "end in a TTL; assuming API V1 without TTL (use --api-version to override)"
             )

@@ -1,10 +1,9 @@
-"""Plans a backup again where regions changed since their map was made, from what is newest.
+"""Plan a backup again if Regions have changed since the Region map was loaded.
 
-A running cluster splits, merges and moves regions while a map of them is on its way. What the
-stores' own records contradict is planned again: running stores are pinned anew, and then the map is
-read once more, so that it is newer than before. That is done three times at most. What then is
-still contradicted is read by the store's own records, where those prove how (`regions.renew`), and
-reported with its kind where they do not.
+A running cluster splits, merges and moves Regions while the map is being fetched. If the stores'
+Region metadata contradicts the map, running stores are snapshotted again and the map is reloaded,
+up to three times. Ranges that are still contradicted are read according to the store's own metadata
+if that is provably safe (`regions.renew`), and are otherwise reported as errors.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
 
 MAX_AGAIN = 3
-"""How often a plan is made again."""
+"""The maximum number of times that a plan is rebuilt."""
 
 _CHANGED = (EPOCH_NOT_MATCH, NOT_LEADER, REGION_NOT_FOUND)
 _PAUSE_SECONDS = 1.0
@@ -36,10 +35,10 @@ _SHOWN = 5
 
 
 class Wanted(Struct, frozen=True):
-    """What is to be planned: a window of raw user keys, of the regions that `load` gives.
+    """The input for planning: a range of raw user keys, and the function that loads the Region map.
 
-    `store_id` None is not known. With `asks_pd` the loader asks PD each time, which may have heard
-    more by then; `pause` waits so many seconds for that.
+    `store_id` is None if unknown. `asks_pd` means that `load` queries PD on each call and may
+    return newer data; `pause` sleeps for a number of seconds between attempts.
     """
 
     load: RegionMapLoader
@@ -57,7 +56,7 @@ def wanted_by(
     store_id: int,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Wanted:
-    """What is to be planned for a backup of `scope`; `store_id` 0 is not known."""
+    """Build the planning input for a backup of `scope`; `store_id` is 0 if unknown."""
     return Wanted(
         request.load_regions,
         (scope.start_key, scope.end_key),
@@ -69,7 +68,10 @@ def wanted_by(
 
 
 def plan_and_check(opened: Opened, wanted: Wanted) -> CheckedPlan:
-    """Plan, and again while that may help; raises what the loader, and opening stores, do."""
+    """Return a plan checked against the stores, rebuilding it while the Region map is outdated.
+
+    Errors of the Region map loader and of opening the stores propagate.
+    """
     found = _plan(_regions_of(opened.stores, wanted), opened.stores, wanted)
     if found.regions.region_map.origin != "pd":
         return found
@@ -77,11 +79,11 @@ def plan_and_check(opened: Opened, wanted: Wanted) -> CheckedPlan:
     while count < MAX_AGAIN and _is_outdated(found) and not wanted.is_cancelled():
         if count:
             _wait(wanted)
-        # Gaps are the map's alone.
+        # Gaps are caused by the map alone, and need no new store snapshot.
         is_new = _is_contradicted(found) and opened.renew()
         regions = _regions_of(opened.stores, wanted)
         if not (is_new or wanted.asks_pd) and regions == found.regions:
-            break  # nothing more is to be learnt
+            break  # another attempt would have the same result
         count += 1
         found = _plan(regions, opened.stores, wanted)
     notes = []
@@ -89,8 +91,8 @@ def plan_and_check(opened: Opened, wanted: Wanted) -> CheckedPlan:
         times = "once" if count == 1 else f"{count} times"
         notes.append(f"planned again {times}, as regions had changed since the region map was made")
     if _is_contradicted(found):
-        found, told = _by_own_records(found, opened.stores, wanted)
-        notes += told
+        found, renewal_notes = _by_own_records(found, opened.stores, wanted)
+        notes += renewal_notes
     return replace(found, notes=tuple(notes))
 
 
@@ -124,12 +126,14 @@ def _wait(wanted: Wanted) -> None:
 def _by_own_records(
     found: CheckedPlan, stores: Stores, wanted: Wanted
 ) -> tuple[CheckedPlan, tuple[str, ...]]:
-    """The plan by the store's own records where those prove it, and notes that say so."""
+    """Rebuild the plan from the store's Region metadata where that is safe;
+    return it with notes.
+    """
     source = stores.first
     if wanted.store_id is None or wanted.store_id != source.ident.store_id:
         return found, ()
     if not source.replica_statuses:
-        return found, ()  # no raft log was applied: the records may be behind the data, or ahead
+        return found, ()  # no Raft log was applied, so the metadata may not match the data
     renewed = renew(found.regions.region_map, source.region_records(), wanted.store_id)
     if not renewed.taken:
         return found, ()
@@ -141,8 +145,8 @@ def _note(renewed: Renewed) -> str:
     old = _listed([region.id for region in renewed.replaced])
     new = _listed([region.id for region in renewed.taken])
     return (
-        f"regions {old} of the region map had split or merged since; they are read as the store's "
-        f"own records have them (regions {new}), which it led if it led those"
+        f"regions {old} have split or merged since the region map was loaded; they are read "
+        f"according to the store's own metadata (regions {new}), and keep their previous leader"
     )
 
 

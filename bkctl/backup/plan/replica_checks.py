@@ -1,4 +1,4 @@
-"""What the raft log says of a plan's regions: which cannot be read, and what each may lack."""
+"""Use the Raft log to find planned Regions that cannot be read or may be missing writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from bkctl.repository.backup_dir.report_replica import ReplicaNote
 
 
 def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:
-    """The ranges in which a region's raft log could not be applied as TiKV would, in key order."""
+    """Return, in key order, the ranges of Regions whose Raft log could not be applied as TiKV
+    would.
+    """
     troubled = [replica_status for replica_status in replica_statuses if replica_status.trouble]
     return [
         Mismatch(brange, CorruptionError.kind, found[0].trouble)
@@ -29,9 +31,9 @@ def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list
 def replica_notes(
     plan: Plan, replica_statuses: Sequence[ReplicaStatus], store_id: int | None
 ) -> tuple[ReplicaNote, ...]:
-    """What is known of each replica that the plan reads, by where it begins; each region once.
+    """Return a report note on each replica that the plan reads, once per Region, by start key.
 
-    Without statuses, nothing is known but that a learner may lag behind.
+    Without replica statuses, only learners get a note, because they may be lagging.
     """
     if not replica_statuses:
         return tuple(
@@ -42,18 +44,18 @@ def replica_notes(
 
 
 def _of_plan(plan: Plan, replica_statuses: Sequence[ReplicaStatus]) -> Iterator[ReplicaStatus]:
-    # Those that overlap one another are in trouble, or gone: their keys are another's.
-    there = sorted(
+    # Overlapping replicas are either broken or removed; their keys belong to another Region.
+    present = sorted(
         (each for each in replica_statuses if not each.is_gone), key=lambda each: each.start_key
     )
-    starts = [each.start_key for each in there]
-    told = -1
+    starts = [each.start_key for each in present]
+    last_yielded = -1
     for brange in plan.ranges:
-        number = max(told + 1, bisect_left(starts, brange.start_key) - 1)
-        while number < len(there) and _begins_before(there[number], brange.end_key):
-            if _overlap(brange, there[number]):
-                told = number
-                yield there[number]
+        number = max(last_yielded + 1, bisect_left(starts, brange.start_key) - 1)
+        while number < len(present) and _begins_before(present[number], brange.end_key):
+            if _overlap(brange, present[number]):
+                last_yielded = number
+                yield present[number]
             number += 1
 
 
@@ -82,7 +84,7 @@ def _note(replica_status: ReplicaStatus) -> ReplicaNote:
 def chosen_notes(
     plan: Plan, choices: Mapping[int, Choice], sources: Sequence[RecordSource]
 ) -> tuple[ReplicaNote, ...]:
-    """What is known of each replica that was chosen and that the plan reads."""
+    """Return a report note on each selected replica that the plan reads."""
     notes: dict[int, ReplicaNote] = {}
     for brange in plan.ranges:
         choice = choices.get(brange.region.id)

@@ -1,7 +1,7 @@
-"""Reads TiDB's schemas out of the stores before a backup is planned: for names, and for filters.
+"""Read TiDB's schemas from the stores before planning, to resolve table names and filters.
 
-The keys that tell of databases and tables are backed up like any others, as of the same moment and
-by the same workers, into a private folder that is gone once they are read.
+The TiDB meta keys are backed up like any other keys, at the same timestamp and by the same workers,
+into a private temporary directory that is removed after they are read.
 """
 
 from __future__ import annotations
@@ -49,14 +49,15 @@ def peek_schemas(
     resolves_locks: bool = False,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[SchemaReader]:
-    """The schemas as of `end_ts`, within the block, as far as they are in a window of keys.
+    """Yield a reader for the TiDB schemas as of `end_ts`, limited to the meta keys in `window`.
 
-    Raises SourceError where the stores have not all of them, KeyIsLockedError, CorruptionError.
+    Raise SourceError if the stores do not cover all of these keys, KeyIsLockedError if one is
+    locked, and CorruptionError if they are corrupt.
     """
     if any(source.place for source in stores.sources):
         raise UsageError(
-            "names of tables are read on the stores' own machine; leave --filter out, and write "
-            "keys as t100_r500"
+            "table names cannot be resolved for stores on other machines; remove --filter, and "
+            "specify keys by table ID, such as t100_r500"
         )
     store_id = stores.ident.store_id or None
     plan = plan_regions(regions, window, store_id, is_raw=False)
@@ -65,8 +66,8 @@ def peek_schemas(
     if stores.ident.api_version != API_V1 or refused or uncovered:
         reason = refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
         raise SourceError(
-            f"{stores.path}: TiDB's schemas (keys m to n) cannot be read here: {reason}; names of "
-            "tables are not known then"
+            f"{stores.path}: cannot resolve table names, because TiDB's schemas (keys m to n) "
+            f"cannot be read here: {reason}"
         )
     cipher = _cipher(stores)
     with PrivateFolder(_FOLDER, work_dir) as folder:
@@ -100,7 +101,7 @@ def peek_schemas(
 
 
 def _cipher(stores: Stores) -> Cipher | None:
-    """Nothing of an encrypted store is plain on a disk."""
+    """Return a random cipher if any store is encrypted, so that no plaintext is written to disk."""
     if not any(source.is_encrypted for source in stores.sources):
         return None
     from bkctl.codec.cipher import random_cipher

@@ -1,10 +1,10 @@
-"""How far garbage collection has come, as TiDB writes it into its own table mysql.tidb.
+"""Read the GC safe point that TiDB records in its table mysql.tidb.
 
     variable_name         variable_value
-    tikv_gc_safe_point    20260930-10:08:15 +0000     what was replaced or deleted by then may go
+    tikv_gc_safe_point    20260930-10:08:15 +0000     GC may remove versions superseded by then
 
-TiDB writes it before it collects, so what a store has lost by now lies before it. Source: TiDB's
-store/gcworker, which also tells the older form of the time, with the zone's name behind it.
+TiDB writes the value before it runs GC, so everything that GC has removed from a store is older.
+Source: TiDB's store/gcworker, which also defines the older time format that ends in a zone name.
 """
 
 from __future__ import annotations
@@ -39,29 +39,31 @@ Pairs = Iterator[tuple[bytes, bytes]]
 
 
 def stored_safe_point(stores: Stores) -> int | None:
-    """The safe point that a TiDB's stores tell, a TSO; None where none of them does.
+    """Return the GC safe point recorded in the stores as a TSO, or None if no store has one.
 
-    It is the latest: some may have died before the others.
+    The latest value is used, because some stores may have stopped earlier than others.
     """
-    told: list[int] = []
+    safe_points: list[int] = []
     for source in stores.sources:
-        # What is damaged here, the backup tells of; whoever died or was stopped has told nothing.
+        # The backup itself reports corruption; a store that cannot be read is skipped here.
         with contextlib.suppress(CorruptionError, SourceError):
             found = _find(SchemaReader(_Latest(source).pairs))
             if found is not None:
-                told.append(found)
-    return max(told, default=None)
+                safe_points.append(found)
+    return max(safe_points, default=None)
 
 
 def point_to_ask(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
-    """The safe point that the stores tell; None if they do not, or somebody else is asked."""
+    """Return the GC safe point recorded in the stores; None if there is none or
+    options supply one.
+    """
     if scope.is_raw or request.gc_safe_point or request.gc_hold:
         return None
     return stored_safe_point(stores) if may_have_schemas_in(stores) else None
 
 
 def refuse_collected(request: BackupRequest, scope: Scope, stores: Stores) -> None:
-    """Raise UsageError where the stores tell that versions as of the end may be gone."""
+    """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp."""
     if (point := point_to_ask(request, scope, stores)) is not None:
         check_gc_safe_point(point, 0, scope.end_ts)
 
@@ -86,9 +88,9 @@ def _read(schemas: SchemaReader, table: TableInfo) -> int | None:
 
 
 def parse_time(text: str) -> int | None:
-    """The TSO of a time as TiDB writes it there; None for any other text.
+    """Parse a time in the format of mysql.tidb into a TSO; return None for any other text.
 
-    Without a fraction it was cut off: the last moment of the second counts.
+    A time without a fraction was truncated, so the last millisecond of that second is used.
     """
     match = _TIME.match(text)
     if match is None:
@@ -102,13 +104,15 @@ def parse_time(text: str) -> int | None:
 
 
 class _Latest:
-    """The newest values of a store's transactional keys, locks set aside."""
+    """A reader of the newest committed values of a store's transactional keys,
+    which ignores locks.
+    """
 
     def __init__(self, source: OpenStore) -> None:
         self._source = source
 
     def pairs(self, start: bytes, end: bytes) -> Pairs:
-        """(raw user key, value) of those in [start, end)."""
+        """Yield (raw user key, value) for each existing key in [start, end)."""
         bounds = tuple(DATA_PREFIX + encode(key) for key in (start, end))
         newest: dict[bytes, tuple[bytes, WriteRecord]] = {}
         for data_key, stored in self._source.records("write", *bounds):
@@ -118,7 +122,7 @@ class _Latest:
         puts = [each for each in newest.values() if each[1].write_type == PUT]
         long_values: dict[bytes, bytes] = {}
         if any(record.short_value is None for _, record in puts):
-            # All at once, as each question takes its time.
+            # Fetch them in one request, because each request is slow.
             long_values = dict(self._source.records("default", *bounds))
         for data_key, record in puts:
             value = record.short_value

@@ -1,4 +1,6 @@
-"""A file that waits encrypted, made plain in memory to be sent away."""
+"""Decrypt a staged file in memory, so that it can be uploaded without plaintext
+on the local disk.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,10 @@ _CHUNK = 1 << 20
 
 
 class DecryptedBackupFile:
-    """A context manager: the plain file, in memory, is at `path` within the block."""
+    """A context manager that makes the decrypted in-memory file available at `path`."""
 
     def __init__(self, staged: FinishedSst, staging_cipher: Cipher) -> None:
-        """Decrypt the file `staged`; raises StorageError."""
+        """Decrypt the file `staged`; raise StorageError if it cannot be read."""
         self._digest = hashlib.sha256()
         self._memory = MemoryFile(self._plain(staged, staging_cipher))
         self.path = staged.path.with_name(f"{staged.path.name}.plain")
@@ -41,4 +43,6 @@ class DecryptedBackupFile:
                     self._digest.update(plain)
                     yield plain
         except OSError as e:
-            raise StorageError(f"{staged.path}: cannot be read ({e.strerror})") from None
+            raise StorageError(
+                f"{staged.path}: cannot read the staged backup file ({e.strerror})"
+            ) from None

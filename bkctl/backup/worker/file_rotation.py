@@ -1,15 +1,15 @@
-"""The files of one transactional range, one after the other: where one ends and the next begins.
+"""Split the output of one transactional range into files, by size and by table.
 
-A file ends where it is full: behind the long value that fills it, or the batch, where no value is
-long (TiKV looks at the size once a batch). If br is to take files, one also ends where the rows of
-a table or one of its indexes do (`tidb.keys.TablePart`): br renames what begins and ends with the
-same prefix.
+A file ends when it is full: after the default CF value that fills it, or after the batch if there
+are no such values (TiKV checks the size once per batch). In a backup for br, a file also ends with
+the rows of a table or with one of its indexes (`tidb.keys.TablePart`), because br can rewrite only
+files whose first and last key have the same prefix.
 
     range    |........................................|
     keys         t1_i1 ...    t1_r ...   t1_r ...  t2_r ...
     files        |t1_i1  |    |t1_r  |full|t1_r |  |t2_r |
 
-Between such files there is room, in which TiDB has no keys.
+The gaps between such files contain no TiDB keys.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from bkctl.tidb.tablecodec import TablePart
 
 
 class RangeFiles:
-    """Writes what a range holds into files; `finish` or `abandon` ends it."""
+    """A writer of one range's entries to SST files; call `finish` or `abandon` to close it."""
 
     def __init__(self, task: BackupTask, saver: Saver, backup_range: BackupRange) -> None:
         self._task, self._saver, self._range = task, saver, backup_range
@@ -42,21 +42,23 @@ class RangeFiles:
 
     @property
     def room(self) -> int:
-        """The plain bytes left in the file at hand; none or less when the next batch goes on."""
+        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
+        file.
+        """
         return self._writer.room
 
     @property
     def total_kvs(self) -> int:
-        """Entries counted so far, over all files."""
+        """The number of entries written so far, across all files."""
         return self._saved_kvs + self._writer.total_kvs
 
     @property
     def total_bytes(self) -> int:
-        """Plain bytes counted so far, over all files."""
+        """The uncompressed bytes written so far, across all files."""
         return self._saved_bytes + self._writer.total_bytes
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append a batch that follows what is written."""
+        """Append a batch whose keys follow those already written."""
         if self._writer.need_split_keys():
             self._cut_full(batch.first_key)
         if not self._task.by_table:
@@ -68,20 +70,22 @@ class RangeFiles:
             self._append(piece, long_values)
 
     def finish(self) -> list[PendingFile]:
-        """Save the last file; all files, which may still be on their way."""
+        """Save the last file, and return all files, which may still be uploading."""
         self._save(self._end_of_part(self._end))
         return self._files
 
     def abandon(self) -> None:
-        """Remove the file that is unfinished."""
+        """Delete the unfinished file."""
         self._writer.abandon()
 
     def discard(self) -> None:
-        """Remove all that was saved, too, as the range is done anew."""
+        """Delete the files that were already saved, because the range will be backed up again."""
         self._saver.discard(self._files)
 
     def _append(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append entries of one part; long values may fill several files."""
+        """Append entries of one table or index, starting new files when default CF values fill
+        them.
+        """
         for segment in batch.segments:
             for entries, values in long_values.of(segment):
                 while (count := self._writer.fitting(entries, values)) < len(entries):
@@ -92,36 +96,39 @@ class RangeFiles:
                     values = values.slice(count_long, len(values))
                     self._cut_full(entries.keys[0])
                 self._write(entries, values)
-                del values  # or they are kept while the next are read
+                del values  # free them before the next values are read
 
     def _write(self, entries: EntrySegment, long_values: ByteStrings) -> None:
         self._writer.write(entries, long_values)
         self._last_key = entries.keys[len(entries) - 1]
 
     def _cut_full(self, first_key: bytes) -> None:
-        """Begin new files at the user key of `first_key`, a data key with its timestamp."""
+        """Start new files at the user key of `first_key`, a data key with a timestamp."""
         cut_key = decode_data_key(first_key[:-TS_SIZE])
         self._save(self._end_of_part(cut_key))
         self._writer = self._begin(cut_key)
 
     def _cut_between(self, part: TablePart | None) -> None:
-        """End the file at hand, as what follows is of another part; None is of no table."""
-        behind = self._end_of_part(b"") or self._start
-        first = behind if part is None else max(behind, part.prefix)
-        self._save(first if self._part is None else behind)
+        """End the current file and start one for the table or index `part` (None for non-table
+        keys).
+        """
+        previous_end = self._end_of_part(b"") or self._start
+        first = previous_end if part is None else max(previous_end, part.prefix)
+        self._save(first if self._part is None else previous_end)
         self._writer = self._begin(first)
         self._part = part
 
     def _end_of_part(self, bound: bytes) -> bytes:
-        """Where the file at hand ends, if not at `bound`: in what all keys of its part begin with.
+        """Return the current file's end key: the end of its table or index, or `bound` if that is
+        smaller.
 
-        An empty bound is none.
+        An empty `bound` means no limit.
         """
         if self._part is None:
             return bound
         end = self._part.end
         last = decode_data_key(self._last_key[:-TS_SIZE])
-        if last >= end:  # no key of TiDB's
+        if last >= end:  # not a valid TiDB key
             end = last + b"\0"
         return min(end, bound) if bound else end
 

@@ -1,8 +1,10 @@
-"""Which store counts for which keys, for workers that have to look a key up: a file of lines.
+"""Map keys to the store with their selected replica, in a file that workers use for lookups.
 
-    start key, end key (raw user keys, hexadecimal; an empty end is infinity), the view's number
+Each line has a start key, an end key and a store index. Keys are raw user keys in hexadecimal; an
+empty end key means infinity.
 
-Sorted by the start key, without overlaps. It is as large as the plan, and so not in the task.
+The lines are sorted by start key and do not overlap. The file is as large as the plan, so it is not
+sent with the task.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ _Route = tuple[bytes, bytes, int]
 
 
 def encode_routes(ranges: Iterable[BackupRange]) -> Iterator[bytes]:
-    """The lines of the file for a plan's ranges."""
+    """Yield the lines of the routes file for a plan's ranges."""
     for start, end, view in _sorted(ranges):
         yield f"{start.hex()},{end.hex()},{view}\n".encode("ascii")
 
@@ -29,7 +31,7 @@ def _sorted(ranges: Iterable[BackupRange]) -> list[_Route]:
 
 
 class Routes:
-    """Such a file's lines."""
+    """A lookup table from raw user key to store index."""
 
     def __init__(self, routes: Iterable[_Route]) -> None:
         self._starts: list[bytes] = []
@@ -42,18 +44,20 @@ class Routes:
 
     @classmethod
     def of(cls, ranges: Iterable[BackupRange]) -> Routes:
-        """Those of a plan's ranges."""
+        """Build the routes from a plan's ranges."""
         return cls(_sorted(ranges))
 
     @classmethod
     def read(cls, path: Path) -> Routes:
-        """Those of a file."""
+        """Read the routes from a file written with `encode_routes`."""
         with path.open(encoding="ascii") as file:
             lines = (line.split(",") for line in file)
             return cls((bytes.fromhex(s), bytes.fromhex(e), int(view)) for s, e, view in lines)
 
     def view_of(self, raw_key: bytes) -> int | None:
-        """The number of the view to look a key up in; None if no range has it."""
+        """Return the index of the store in which to look up a key, or None if
+        no range contains it.
+        """
         number = bisect_right(self._starts, raw_key) - 1
         if number < 0 or (self._ends[number] and raw_key >= self._ends[number]):
             return None

@@ -1,4 +1,4 @@
-"""A worker process's side: opens the view and the storage once, then backs up ranges as told."""
+"""Run range jobs in a worker process, opening the store snapshot and the storage only once."""
 
 from __future__ import annotations
 
@@ -43,14 +43,16 @@ from bkctl.store.db.open_database import open_database
 
 _REPORT_SECONDS = 0.2
 _MAX_VIEWS = 2
-# So many small ranges, of so many seconds at most, are saved together.
+# Up to this many small ranges, scanned within _REPORT_SECONDS, are saved together.
 _SHARED_RANGES = 64
 
 Emit = Callable[[Any], None]
 
 
 class _Opened:
-    """The view and the storage of the task at hand; one process works on one task at a time."""
+    """The open store snapshots and storage of the current task; a process runs
+    one task at a time.
+    """
 
     def __init__(self) -> None:
         self._task: BackupTask | None = None
@@ -70,19 +72,19 @@ class _Opened:
             )
             self._task, self._base = task, BaseChain(self._storage, task)
         if view not in self._databases:
-            # Ranges come sorted by the view: others are hardly asked for again.
+            # Ranges arrive sorted by store, so earlier snapshots are rarely needed again.
             while len(self._databases) >= _MAX_VIEWS:
                 self._databases.pop(next(iter(self._databases))).close()
             self._databases[view] = task.open_view(view)
         return self._databases[view], self._storage, self._saver
 
     def base(self) -> BaseChain:
-        """What ranges of the task that was got last are compared with."""
+        """Return the base backup chain of the task last passed to `get`."""
         assert self._base is not None
         return self._base
 
     def decider(self, task: BackupTask) -> LockDecider | None:
-        """Who decides locks for the task that was got last."""
+        """Return the lock resolver for the task, or None if the task does not resolve locks."""
         if not task.decides_locks:
             return None
 
@@ -118,16 +120,16 @@ class _Opened:
 
 _opened = _Opened()
 _ending: list[JobRun] = []
-"""Jobs that are scanned, and whose files are not all saved."""
+"""Jobs whose scans are finished but whose files are still being saved."""
 
 
 def close_opened() -> None:
-    """Let the view and the storage at hand go, for a view that is about to be removed."""
+    """Close this process's store snapshots and storage, before a snapshot is removed."""
     _opened.close()
 
 
 class _Scanned(Struct, frozen=True):
-    """A range that is scanned, and its files, which may still be on their way."""
+    """A scanned range and its files, which may still be uploading."""
 
     number: int
     brange: BackupRange
@@ -146,7 +148,7 @@ def _record(
     scanned: Sequence[_Scanned],
     saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
 ) -> None:
-    """Write down, beside the backup's files, which of some ranges are finished: see Recorder."""
+    """Write checkpoints for the `saved` ranges to the backup directory; see `Recorder`."""
     if storage.discards:
         return
     finished = [
@@ -169,13 +171,13 @@ def _record(
 
 
 class _Saves:
-    """Tells the worker, which may wait for its parent too, that files were saved."""
+    """A pipe that wakes the worker when files are saved, while it also waits for its parent."""
 
     def __init__(self) -> None:
         self._pipe: tuple[int, int] | None = None
 
     def open(self) -> None:
-        """Called in the worker: forked ones must not share a pipe."""
+        """Create the pipe; call this in the worker, because forked workers must not share one."""
         if self._pipe is None:
             self._pipe = os.pipe()
             for end in self._pipe:
@@ -187,7 +189,7 @@ class _Saves:
 
     def notify(self) -> None:
         assert self._pipe is not None
-        with contextlib.suppress(BlockingIOError):  # full: there is enough to be seen
+        with contextlib.suppress(BlockingIOError):  # a full pipe wakes the worker anyway
             os.write(self._pipe[1], b"s")
 
     def forget(self) -> None:
@@ -201,9 +203,9 @@ _saves = _Saves()
 
 
 class JobRun:
-    """One job in work: its ranges are scanned in turn, their files saved meanwhile.
+    """A running job, which scans its ranges in turn while their files are saved in the background.
 
-    It is also the job's rest, once all is scanned: files may still be on their way.
+    After the scans, the worker pool uses this object to wait for the remaining uploads.
     """
 
     def __init__(self, job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
@@ -213,13 +215,14 @@ class JobRun:
         self._decided = None if job.decided is None else DecidedLocks(job.decided)
         self._emit = emit
         self._cancelled = cancelled
-        # Ranges that wait to be saved together, when the first of them was begun; and those saved.
+        # Scanned ranges waiting to be saved together, the start time of the first, and those being
+        # saved.
         self._scanned: list[_Scanned] = []
         self._since = 0.0
         self._saving: deque[tuple[list[_Scanned], PendingRanges]] = deque()
 
     def run(self) -> None:
-        """Scan the ranges until all are or the job is cancelled."""
+        """Scan all ranges, or stop early if the job is cancelled."""
         try:
             for place in range(len(self._numbered)):
                 if self._cancelled():
@@ -235,7 +238,7 @@ class JobRun:
         return _saves.fileno()
 
     def tell(self) -> bool:
-        """Tell the ends of ranges whose files are all saved; whether that was the last."""
+        """Report the ranges whose files are all saved, and return whether the job is finished."""
         _saves.forget()
         self.tell_saved(wait=False)
         if self._saving:
@@ -246,15 +249,15 @@ class JobRun:
         return True
 
     def wait(self) -> None:
-        """Tell the rest, once it is there."""
+        """Wait until all files are saved, and report the remaining ranges."""
         self.tell_saved(wait=True)
         self.tell()
 
     def _scan(self, place: int) -> None:
-        """Scan one range; its end is told once its files are saved."""
+        """Scan the range at index `place`; it is reported as done once its files are saved."""
         number, brange = self._numbered[place]
         self._emit(RangeStarted(number))
-        begun = time.monotonic()
+        started_at = time.monotonic()
         try:
             self.task.note_at_hand(brange.view)
             database, _, saver = _opened.get(self.task, brange.view)
@@ -274,8 +277,8 @@ class JobRun:
             self._emit(RangeFailed(number, "other", what_failed(e)))
         else:
             scanned = time.monotonic()
-            seconds = opened - begun, scanned - opened
-            self._since = self._since if self._scanned else begun
+            seconds = opened - started_at, scanned - opened
+            self._since = self._since if self._scanned else started_at
             self._scanned.append(
                 _Scanned(
                     number,
@@ -293,7 +296,7 @@ class JobRun:
         self.tell_saved(wait=False)
 
     def _save(self) -> None:
-        """Have what is scanned saved and recorded."""
+        """Start saving the files and checkpoints of the scanned ranges."""
         if not self._scanned:
             return
         scanned, self._scanned = self._scanned, []
@@ -305,7 +308,9 @@ class JobRun:
         gc.collect(0)
 
     def tell_saved(self, *, wait: bool) -> None:
-        """Tell the end of ranges whose files are all saved; `wait` for all of them."""
+        """Report the ranges whose files are all saved; with `wait`, block until all ranges are
+        saved.
+        """
         while self._saving:
             scanned, pending = self._saving[0]
             if not wait and not pending.done():
@@ -313,21 +318,21 @@ class JobRun:
             self._saving.popleft()
             try:
                 outcomes = heartbeat.result_of(pending)
-            except (BkctlError, OSError, MemoryError) as e:  # they could not be recorded
+            except (BkctlError, OSError, MemoryError) as e:  # writing the checkpoints failed
                 outcomes = [e] * len(scanned)
             ends = tuple(map(_end_of, scanned, outcomes))
             self._emit(RangesEnded(ends, self._ranges.newest_ts))
 
     def _advance(self, number: int) -> Advance:
-        told = time.monotonic()
+        reported_at = time.monotonic()
 
         def advance(kvs: int, plain_bytes: int) -> None:
-            nonlocal told
+            nonlocal reported_at
             if self._cancelled():
                 raise CancelledError(0)
             now = time.monotonic()
-            if now - told >= _REPORT_SECONDS:
-                told = now
+            if now - reported_at >= _REPORT_SECONDS:
+                reported_at = now
                 self._emit(RangeAdvanced(number, kvs, plain_bytes))
                 self._save()
                 for run in (*_ending, self):
@@ -353,15 +358,16 @@ def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
 
 
 def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:
-    """Scan the job's ranges one after the other; each ends in one RangeDone or RangeFailed.
+    """Scan the job's ranges in turn; each results in one RangeDone or RangeFailed event.
 
-    One range's error does not stop the others; a cancelled job stops. Returns the rest: files that
-    are on their way, and the ranges that end with them.
+    An error in one range does not stop the others, but cancellation does. Return the JobRun, which
+    reports the ranges whose files are still being saved.
     """
-    # Reference counting frees all that the hot loop makes; the collector would only look on.
+    # Reference counting frees everything that the hot loop allocates; the collector only costs
+    # time.
     gc.disable()
     for earlier in _ending:
-        if earlier.task != job.task:  # another storage, perhaps
+        if earlier.task != job.task:  # it may use a different storage
             earlier.tell_saved(wait=True)
     _saves.open()
     run = JobRun(job, emit, cancelled)
@@ -370,5 +376,5 @@ def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRu
 
 
 def run_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Do the whole of a job, its rest included."""
+    """Run a job, and wait until all of its files are saved."""
     begin_job(job, emit, cancelled).wait()

@@ -1,4 +1,4 @@
-"""What a worker is told: the task all ranges share, the ranges, and what it answers."""
+"""Define the tasks and jobs that are sent to workers, and the events that workers send back."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
 class StoreSnapshotRef(Struct, frozen=True):
-    """A store's pinned view: `db_dir` is to be opened, `source` is the store's for messages.
+    """A reference to a store snapshot: `db_dir` is opened, and `source` is the path for messages.
 
-    Locks are decided by the view `deciding_dir`, which leaves no file out. `place` is where all
-    this is, if not on this machine.
+    Locks are resolved in the snapshot `deciding_dir`, which includes all SST files. `place`
+    identifies the remote agent if the snapshot is on another machine.
     """
 
     db_dir: Path
@@ -46,46 +46,53 @@ class StoreSnapshotRef(Struct, frozen=True):
 
 
 class RangeOutput(Protocol):
-    """Makes the files of one transactional range; `finish` or `abandon` ends it."""
+    """A writer of one transactional range's files; call `finish` or `abandon` to close it."""
 
     @property
     def room(self) -> int:
-        """The plain bytes left in the file at hand; none or less when the next batch goes on."""
+        """The uncompressed bytes left in the current file; at most 0 if the next batch needs a new
+        file.
+        """
 
     @property
     def total_kvs(self) -> int:
-        """Entries counted so far, over all files."""
+        """The number of entries written so far, across all files."""
 
     @property
     def total_bytes(self) -> int:
-        """Plain bytes counted so far, over all files."""
+        """The uncompressed bytes written so far, across all files."""
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append a batch that follows what is written."""
+        """Append a batch whose keys follow those already written."""
 
     def finish(self) -> list[PendingFile]:
-        """Save the last file; all files, which may still be on their way."""
+        """Save the last file, and return all files, which may still be uploading."""
 
     def abandon(self) -> None:
-        """Remove the file that is unfinished."""
+        """Delete the unfinished file."""
 
     def discard(self) -> None:
-        """Remove all that was saved, too, as the range is done anew."""
+        """Delete the files that were already saved, because the range will be backed up again."""
 
 
 class BackupTask(Struct, frozen=True):
-    """One backup's settings, the same for all its ranges; timestamps are TSOs, sizes bytes.
+    """The settings that all ranges of a backup share; timestamps are TSOs, and sizes are bytes.
 
-    A range is read in the one of `views` whose number it has. `family` is the column family of raw
-    mode. Files are made in `staging` and saved under `name`/. With `decides_locks`, locks whose
-    transactions' ends the views tell do not block; `routes` (`bkctl.backup.worker.key_routes`) are
-    given where the cluster is dead, so that all have an end. With `cipher` files are encrypted;
-    without, they are in `staging` alone if there is a `staging_cipher`. `api_version` tells how raw
-    pairs are laid out. Finished ranges are recorded in `records`, a folder of the backup's.
-    `writer` is in the names of files, so that those of several machines differ. With `by_table`
-    each file holds rows of one table, or one index of it, as br wants it. `hidden` has the keys
-    whose records are passed over (`bkctl.store.scan.excluded_keys`). `base` names the backups,
-    oldest first, that ranges are compared with. `has_free_core` is whether the workers leave one.
+    Each range is read from the store snapshot in `views` that its index selects. `family` is the
+    column family in raw mode, and `api_version` determines the RawKV encoding. Files are written in
+    `staging` and saved under `name`/. Checkpoints go to the backup's subdirectory `records`.
+
+    With `decides_locks`, a lock does not block if the snapshots show its transaction's outcome.
+    `routes` (`bkctl.backup.worker.key_routes`) are set if the cluster is offline, so that every
+    outcome can be inferred.
+
+    `cipher` encrypts the files; without it, `staging_cipher` encrypts them only while they are in
+    `staging`. `writer` is included in file names to keep those of different machines distinct. With
+    `by_table`, each file holds the rows or one index of a single table, as br requires.
+
+    `hidden` is a file of keys to skip (`bkctl.store.scan.excluded_keys`). `base` names the backups,
+    oldest first, that ranges are compared with. `has_free_core` is true if there are fewer workers
+    than CPU cores.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -112,30 +119,33 @@ class BackupTask(Struct, frozen=True):
 
     @property
     def raw_layout(self) -> RawLayout:
-        """How raw pairs are laid out, and which of them count."""
+        """The encoding of RawKV data, and the time range of the versions to include."""
         from bkctl.mvcc.scan.raw_scan import RawLayout
 
         return RawLayout(self.api_version, self.start_ts, self.end_ts)
 
     @property
     def content_key(self) -> bytes:
-        """What hashes of raw pairs are keyed with, as they are told beside encrypted files."""
+        """The key for content digests, which are stored unencrypted next to encrypted files."""
         return b"" if self.cipher is None else self.cipher.content_key
 
     @property
     def sums_keys(self) -> bool:
-        """Whether a later backup is to know what each range shows."""
+        """Whether to compute a digest of each range's visible keys, for use by later backups."""
         return True
 
     @property
     def reused_codec(self) -> str:
-        """The codec of blocks that are taken over; empty where no SST files are written."""
+        """The codec of SST blocks that can be copied as they are; empty if no SST files are
+        written.
+        """
         return self.compression.reused_codec
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:
-        """What a transactional range's entries are written to; `number` is the range's own.
+        """Return a custom output for transactional range `number`, or None to write backup SST
+        files.
 
-        None is the files of a backup.
+        Subclasses override this.
         """
         return None
 
@@ -147,15 +157,17 @@ class BackupTask(Struct, frozen=True):
         saver: Saver,
         advance: Callable[[int, int], None],
     ) -> list[PendingFile] | None:
-        """Write a range of raw pairs into files; None if that is to be done as for a backup."""
+        """Write a RawKV range in a custom format and return its files, or None to write backup
+        files.
+        """
         return None
 
     def note_at_hand(self, view: int) -> None:
-        """Say what RocksDB is about to be given, for the message if it crashes on it."""
+        """Record which store RocksDB is about to read, for the error message if it crashes."""
         heartbeat.note(str(self.views[view].source))
 
     def open_view(self, view: int) -> Database:
-        """Open one of the views; raises CorruptionError where it is damaged."""
+        """Open the store snapshot with index `view`; raise CorruptionError if it is corrupt."""
         database = open_database(self.views[view].db_dir, self.views[view].source)
         database.reused_codec = self.reused_codec
         if self.hidden is not None:
@@ -166,9 +178,9 @@ class BackupTask(Struct, frozen=True):
 
 
 class RangeJob(Struct, frozen=True):
-    """A batch of ranges for one worker, by their numbers in the run.
+    """A batch of ranges for one worker, each with its number in the run.
 
-    `decided` are the locks in them that were decided before, if they were.
+    `decided` are the locks in these ranges that were resolved in advance, or None.
     """
 
     task: BackupTask
@@ -177,13 +189,13 @@ class RangeJob(Struct, frozen=True):
 
 
 class RangeStarted(Struct, frozen=True):
-    """A worker begins a range."""
+    """The event that a worker has started a range."""
 
     number: int
 
 
 class RangeAdvanced(Struct, frozen=True):
-    """Records and plain bytes emitted so far for a range in work."""
+    """A progress event: the records and uncompressed bytes written so far for a range."""
 
     number: int
     kvs: int
@@ -191,10 +203,11 @@ class RangeAdvanced(Struct, frozen=True):
 
 
 class RangeDone(Struct, frozen=True):
-    """A range is saved, in these files (none where nothing was visible, or `is_unchanged`).
+    """The event that a range is saved; `files` is empty if it has no visible data or
+    `is_unchanged`.
 
-    `content` is the sum of the keys that it shows (`bkctl.mvcc.entries.key_digest`), empty if not
-    known.
+    `content` is the digest of its visible keys (`bkctl.mvcc.entries.key_digest`), or empty if
+    unknown.
     """
 
     number: int
@@ -215,14 +228,16 @@ class RangeFailed(Struct, frozen=True):
 
 
 class RangesEnded(Struct, frozen=True):
-    """What came of ranges that were saved together; `newest_ts` is the newest commit so far."""
+    """The results of ranges that were saved together, and the newest commit
+    timestamp seen so far.
+    """
 
     ends: tuple[RangeDone | RangeFailed, ...]
     newest_ts: int = 0
 
 
 class StorageUsed(Struct, frozen=True):
-    """What a worker did at the storage since it last told."""
+    """The storage operations that a worker has performed since its previous report."""
 
     counts: tuple[OperationCounts, ...]
 

@@ -1,7 +1,7 @@
-"""Backs up ranges of raw pairs: TiKV's `backup_raw`, and what it is spared by hashes of the pairs.
+"""Back up RawKV ranges like TiKV's `backup_raw`, and detect unchanged ranges by their digests.
 
-Files of pairs without timestamps end after 16 MiB: a later incremental backup takes one anew if any
-of its pairs has changed.
+Files of key-value pairs without timestamps are limited to 16 MiB, because a later incremental
+backup rewrites an entire file if any of its pairs has changed.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ Advance = Callable[[int, int], None]
 def is_unchanged(
     task: BackupTask, brange: BackupRange, database: Database, advance: Advance
 ) -> bool:
-    """Whether a range still has the pairs that the base has of it, as far as that is known.
+    """Return whether a range's key-value pairs match the digest from the base backup, if it has
+    one.
 
-    Raises as `backup_raw` does.
+    Raise the same errors as `backup_raw`.
     """
     if not brange.content:
         return False
@@ -53,12 +54,12 @@ def backup_raw(
     advance: Advance,
     open_base: Callable[[], ChainRecords],
 ) -> tuple[list[PendingFile], int]:
-    """Write what a range holds into files that tile it; none where it holds nothing.
+    """Write a RawKV range to files, and return them with the newest version timestamp seen.
 
-    `open_base` gives what it may be compared with. Returns the newest version seen, too, 0 of pairs
-    without timestamps.
+    The files cover the range without gaps; an empty range has none. The timestamp is 0 for data
+    without timestamps. `open_base` returns the base backup's records for comparison.
 
-    Raises CorruptionError, StorageError, or what `advance` raises.
+    Raise CorruptionError, StorageError, or any error of `advance`.
     """
     scanner: RawScanner | ChangedRawScanner = _scanner(task, brange, database)
     if brange.is_compared:
@@ -96,7 +97,7 @@ def _scanner(task: BackupTask, brange: BackupRange, database: Database) -> RawSc
 def _pieces(
     keys: ByteStrings, values: ByteStrings, limit: int | None
 ) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-    """A batch in pieces of about `limit` bytes, at least a record each."""
+    """Split a batch into pieces of about `limit` bytes, with at least one record each."""
     if limit is None:
         yield keys, values
         return

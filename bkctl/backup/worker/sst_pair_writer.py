@@ -1,7 +1,7 @@
-"""The backup writer: a range's entries into a `write` and a `default` file, and their figures.
+"""Write a range's entries to a write CF and a default CF file, and compute their statistics.
 
-Named and split as TiKV's: a writer is built for a start key, takes batches, says when its keys
-need splitting, and saves its files.
+Names and splitting follow TiKV's backup writer: a writer is created for a start key, accepts
+batches, reports when it must be split, and saves its files.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 
 class FamilyFile:
-    """One column family's file of a writer, made when its first record comes."""
+    """A writer's SST file for one column family, created when the first record is written."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class FamilyFile:
         self.content: ContentHash | None = None
 
     def write(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append records; counting them is the caller's."""
+        """Append records; the caller must update `accounting`."""
         if self._sst is None:
             task = self._task
             self._sst = SstWriter(
@@ -69,7 +69,9 @@ class FamilyFile:
         self._sst.write_columns(keys, values)
 
     def bounded(self, end_key: bytes) -> bytes:
-        """`end_key`, or what stands for no bound behind the last key so far."""
+        """Return `end_key` or, if it is empty (unbounded), a substitute that is
+        after the last key.
+        """
         if end_key or self._sst is None:
             return end_key
         last_key = self._sst.last_key
@@ -78,7 +80,9 @@ class FamilyFile:
         )
 
     def save(self, end_key: bytes) -> list[PendingFile]:
-        """Hand the file to the saver as reaching to `end_key`; an empty one leaves nothing."""
+        """Pass the file to the saver with `end_key` as its end; return [] if
+        nothing was written.
+        """
         if self._sst is None:
             return []
         sst, self._sst = self._sst, None
@@ -110,7 +114,7 @@ class FamilyFile:
 
 
 class BackupWriter:
-    """Writes a transactional range's entries, from `raw_start_key` on."""
+    """A writer of a transactional range's entries, starting at `raw_start_key`."""
 
     def __init__(
         self, task: BackupTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
@@ -122,27 +126,29 @@ class BackupWriter:
 
     @property
     def total_kvs(self) -> int:
-        """Entries counted so far."""
+        """The number of entries written so far."""
         return self._write.accounting.total_kvs + self._default.accounting.total_kvs
 
     @property
     def total_bytes(self) -> int:
-        """Plain bytes counted so far."""
+        """The uncompressed bytes written so far."""
         return self._write.accounting.total_bytes + self._default.accounting.total_bytes
 
     @property
     def room(self) -> int:
-        """The plain bytes left before keys need splitting; none or less when they do."""
+        """The uncompressed bytes left until the size limit; at most 0 once it is reached."""
         return self._limit - self.total_bytes
 
     def need_split_keys(self) -> bool:
-        """Whether the files have reached the size at which the next batch goes into new ones."""
+        """Return whether the files have reached the size limit, so that the next batch needs new
+        ones.
+        """
         return self.room <= 0
 
     def fitting(self, entries: EntrySegment, long_values: ByteStrings) -> int:
-        """How many entries go into these files, up to the one that fills them.
+        """Return how many of the entries fit into these files, including the entry that fills them.
 
-        Those without values in `default` are all small, and kept together.
+        Entries without any default CF values are small, and are never split.
         """
         if not len(long_values):
             return len(entries)
@@ -155,7 +161,7 @@ class BackupWriter:
         return int(np.count_nonzero(np.cumsum(sizes) - sizes < room))
 
     def write(self, entries: EntrySegment, long_values: ByteStrings) -> None:
-        """Append entries, with their values that live in `default`."""
+        """Append entries to the write CF file, and their `long_values` to the default CF file."""
         self._write.write(entries.keys, entries.values)
         entries.account(self._write.accounting)
         if len(long_values):
@@ -164,18 +170,18 @@ class BackupWriter:
 
     def save(self, end_key: bytes) -> list[PendingFile]:
         """Save both files as covering the keys from the start key to `end_key` (raw user keys)."""
-        # All keys are in `write`: br wants the same end for both.
+        # The write CF has all keys, and br requires the same end key for both files.
         end_key = self._write.bounded(end_key)
         return [*self._default.save(end_key), *self._write.save(end_key)]
 
     def abandon(self) -> None:
-        """Remove what is unfinished."""
+        """Delete both unfinished files."""
         self._write.abandon()
         self._default.abandon()
 
 
 class RawWriter:
-    """Writes a raw range's records into one file."""
+    """A writer of a RawKV range's records to one SST file."""
 
     def __init__(
         self, task: BackupTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
@@ -188,16 +194,16 @@ class RawWriter:
 
     @property
     def total_kvs(self) -> int:
-        """Records counted so far."""
+        """The number of records written so far."""
         return self._file.accounting.total_kvs
 
     @property
     def total_bytes(self) -> int:
-        """Plain bytes counted so far."""
+        """The uncompressed bytes written so far."""
         return self._file.accounting.total_bytes
 
     def write(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append records (data keys)."""
+        """Append records, whose keys are data keys, and update the checksums."""
         self._file.write(keys, values)
         account_raw(self._file.accounting, keys, values, self._api_version)
         if self._file.content is not None:
@@ -208,5 +214,5 @@ class RawWriter:
         return self._file.save(self._file.bounded(end_key))
 
     def abandon(self) -> None:
-        """Remove what is unfinished."""
+        """Delete the unfinished file."""
         self._file.abandon()

@@ -1,7 +1,7 @@
-"""Backs up ranges: scan, split, save. TiKV's `BackupRange::backup`.
+"""Scan ranges and write their files, like TiKV's `BackupRange::backup`.
 
-To begin a scan takes longer than to read a small range. So neighbours share one, which is cut where
-a range ends:
+Starting a scan takes longer than reading a small range, so adjacent ranges share one scan, whose
+output is split at the range boundaries:
 
     ranges      |  a  |  b  |  c  | d, locked |  e  |  f  |
     scans       |-----------------|-----------|-----------|
@@ -31,19 +31,21 @@ from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
 from bkctl.store.db.range_files import holders_of
 
-# Garbage is taken out of some parts of a store and not of others: the past counts only so long.
+# GC affects some key ranges of a store and not others, so past successes earn limited credit.
 _MOST_CREDIT = 4
 _CREDIT_WITHOUT_TRYING = 1 / 32
 
 Advance = Callable[[int, int], None]
-"""Called before each batch with the range's records and plain bytes so far; raises to cancel."""
+"""A callback for each batch, with the records and uncompressed bytes so far; it
+raises to cancel.
+"""
 
 
 class BaseChain:
-    """What a worker compares ranges with: the records of a chain, opened when they are needed.
+    """The base backup chain that a worker compares ranges with, opened on first use.
 
-    A range is held against the sum of its keys first, and read twice if that fails. So `credit`
-    goes up and down with the ranges that sums did and did not do for: below 0, none is tried.
+    A range is first compared by its key digest, and is read a second time if that fails. `credit`
+    rises when a digest matches and falls when it does not; below 0, digests are not tried.
     """
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
@@ -52,7 +54,9 @@ class BaseChain:
         self.credit = 0.0
 
     def records(self) -> ChainRecords:
-        """Raises as `ChainRecords` does."""
+        """Return the chain's records, opening them on first use; errors of `ChainRecords`
+        propagate.
+        """
         if self._records is None:
             task = self._task
             family = task.family if task.is_raw else "write"
@@ -66,7 +70,7 @@ class BaseChain:
 
 
 class Ranges:
-    """The ranges of a job, to be backed up in their order; each by its place among them."""
+    """The ranges of one job, which are backed up in order and addressed by index (`place`)."""
 
     def __init__(
         self,
@@ -74,17 +78,19 @@ class Ranges:
         numbered: Sequence[tuple[int, BackupRange]],
         open_base: Callable[[], BaseChain],
     ) -> None:
-        """`open_base` gives what ranges are compared with."""
+        """Store the job's ranges; `open_base` returns the base backup chain to
+        compare them with.
+        """
         self._task, self._open_base = task, open_base
         self._numbers = [number for number, _ in numbered]
         self._ranges = [brange for _, brange in numbered]
         self._shared: EntryScanner | None = None
-        # The place of the first range behind those that the scan at hand is for.
+        # The index of the first range after those that the current scan covers.
         self._stop = 0
         self.newest_ts = 0
-        """The newest commit that was seen so far, of whatever time."""
+        """The newest commit timestamp seen so far, even outside the backup's time range."""
         self.content = b""
-        """Of the range that was done last: the sum of the keys that it shows, if that is known."""
+        """The digest of the visible keys of the last range processed, or empty if unknown."""
 
     def backup(
         self,
@@ -95,12 +101,12 @@ class Ranges:
         decider: Decider | None = None,
         decided: list[DecidedLock] | None = None,
     ) -> list[PendingFile]:
-        """Back up one range and return its files, which may still be on their way to the storage.
+        """Back up one range and return its files, which may still be uploading.
 
-        Locks that `decider` knows the end of do not block; they are added to `decided`.
+        Locks that `decider` can resolve do not block the range; they are added to `decided`. A
+        range without visible data has no files. Otherwise the files cover it and do not overlap.
 
-        Nothing visible means no file; the files of a range hold all of it, and do not overlap.
-        Raises KeyIsLockedError, CorruptionError, StorageError, or what `advance` raises.
+        Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
         task, brange = self._task, self._ranges[place]
         if task.is_raw:
@@ -121,7 +127,7 @@ class Ranges:
             except CancelledError:
                 raise
             except BkctlError:
-                # What is wrong may lie in a range behind this one, which its own scan does not see.
+                # The error may be in a later range, so retry this range with its own scan.
                 files.discard()
                 self._shared, self._stop = None, place + 1
 
@@ -152,9 +158,9 @@ class Ranges:
         return RangeFiles(task, saver, brange) if files is None else files
 
     def is_unchanged(self, place: int, database: Database, advance: Advance) -> bool:
-        """Whether the base has all that a range has, so that it need not be backed up.
+        """Return whether a range matches the base backup, and so need not be backed up.
 
-        Raises as `backup` does.
+        Raise the same errors as `backup`.
         """
         task, brange = self._task, self._ranges[place]
         if task.is_raw:
@@ -178,9 +184,10 @@ class Ranges:
         return shown.digest() == known
 
     def _holders(self, database: Database, scanner: EntryScanner, brange: BackupRange) -> bytes:
-        """What tells the files that a range is in, if they have nothing newer than was asked for.
+        """Return a fingerprint of the SST files that hold a range, or b"" if they have later
+        commits.
 
-        Otherwise the same files can show more another time.
+        With commits after `end_ts`, the same files can show more data in a later backup.
         """
         if scanner.newest_ts > self._task.end_ts:
             return b""
@@ -194,7 +201,7 @@ class Ranges:
         database: Database,
         advance: Advance,
     ) -> list[PendingFile]:
-        """Write what a scan has of a range, and give its files."""
+        """Write the scanner's entries for one range to `files`, and return the saved files."""
         self.content = b""
         shows_all = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
         shown = KeySum(self._task.content_key)
@@ -204,7 +211,7 @@ class Ranges:
                 if shows_all:
                     batch.add_keys_to(shown)
                 files.write(batch, scanner.long_values)
-                # It would be kept until the next one is read.
+                # Free the batch before the next one is read.
                 del batch
             if shows_all:
                 self.content = shown.digest() + self._holders(database, scanner, brange)
@@ -219,9 +226,11 @@ class Ranges:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
 
     def _begin(self, place: int, database: Database) -> None:
-        """Begin a scan for all neighbours from a range on, up to the first that has a lock."""
+        """Start a shared scan of the adjacent ranges from `place` up to the
+        first one with a lock.
+        """
         ranges, stop = self._ranges, place + 1
-        # Of what is compared, each range has a sum of its own.
+        # A compared range needs its own scan, because it has its own digest.
         is_alone = ranges[place].is_compared
         while not is_alone and stop < len(ranges) and _is_next(ranges[stop - 1], ranges[stop]):
             stop += 1
@@ -247,7 +256,7 @@ class Ranges:
 
 
 def _is_next(brange: BackupRange, other: BackupRange) -> bool:
-    """Whether another range begins where one ends, and is read in the same way."""
+    """Return whether `other` starts where `brange` ends and is read in the same way."""
     return (brange.data_end_key, brange.view, brange.takes_all, brange.is_compared) == (
         other.data_start_key,
         other.view,

@@ -1,13 +1,13 @@
-"""Saves finished files beside the scan: completing, syncing and sending go on in other threads.
+"""Finish, sync and upload files in background threads while the scan continues.
 
-Storage latency does not stop a scan until `MAX_IN_FLIGHT` files wait; then `save` blocks until one
-is through, so that neither memory nor the staging directory fills up.
+Storage latency does not stall the scan until `MAX_IN_FLIGHT` files are pending. Then `save` blocks
+until one is done, so that neither memory nor the staging directory fills up.
 
-Small files are completed at once, which takes less than to have a thread do it, and wait for each
-other: what it takes to save and record them is shared by all that a call of `finish_ranges` ends.
+Small files are finished immediately, which is faster than using a thread, and are saved and
+checkpointed together by the next call of `finish_ranges`.
 
-Files may have to be encrypted while they wait, though they are not to be where they are stored:
-those of a store that is encrypted at rest. Such a file is decrypted in memory when its turn comes.
+Files of a store that is encrypted at rest are encrypted while staged, even if the backup is not
+encrypted. Such a file is decrypted in memory for the upload.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 
 class Saved(Struct, frozen=True):
-    """Files that are stored, and the seconds that completing and storing them took in all."""
+    """Saved files, and the total seconds spent finishing and storing them."""
 
     files: tuple[BackupFile, ...]
     seconds: float
@@ -49,14 +49,14 @@ class Saved(Struct, frozen=True):
 
 PendingFile = Future[Saved]
 Outcome = Saved | BkctlError | OSError | MemoryError
-"""What came of a range: its files, or why there are none."""
+"""The result of saving a range: its files, or the error."""
 PendingRanges = Future[list[Outcome]]
 Recorder = Callable[[Sequence[tuple[int, tuple[BackupFile, ...]]]], None]
-"""Is given the files of ranges that are whole, each range by its place."""
+"""A callback that checkpoints the fully saved ranges, passed as (index, files)."""
 
 
-class _Kept(Struct, frozen=True):
-    """A small file that is complete, and waits for others."""
+class _SmallFile(Struct, frozen=True):
+    """A finished small file that is waiting to be saved together with others."""
 
     pending: PendingFile
     saved: Saved
@@ -68,17 +68,17 @@ class UnfinishedFile(Protocol):
 
     @property
     def plain_bytes(self) -> int:
-        """What its records add up to so far."""
+        """The uncompressed size of the records written so far."""
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """Complete the file, and with `sync` put it on stable storage."""
+        """Finish the file and, with `sync`, flush it to stable storage."""
 
     def abandon(self) -> None:
-        """Remove it."""
+        """Delete the unfinished file."""
 
 
 class Saver:
-    """Hands finished files to a storage, under `folder`."""
+    """An uploader that saves finished files to the directory `folder` of a storage."""
 
     def __init__(
         self,
@@ -87,29 +87,33 @@ class Saver:
         bucket: TokenBucket | None = None,
         staging_cipher: Cipher | None = None,
     ) -> None:
-        """`bucket` limits the rate of files whose saving is a move: they pay as they are made.
+        """Create the uploader and its threads.
 
-        With a `staging_cipher`, files come encrypted with it, and are saved plain.
+        `bucket` rate-limits files as they are written, for storages that save a file by renaming
+        it. With `staging_cipher`, files arrive encrypted with that cipher and are saved in
+        plaintext.
         """
         self._storage, self._staging_cipher = storage, staging_cipher
         self._folder = folder
         self._bucket = bucket
         self._threads = Threads(THREADS, thread_name_prefix="saver")
-        self._kept: list[_Kept] = []
+        self._kept: list[_SmallFile] = []
         self._in_flight = threading.BoundedSemaphore(MAX_IN_FLIGHT)
 
     @property
     def grown(self) -> Callable[[int], None] | None:
-        """What makers of files tell of the bytes they write."""
+        """The rate-limiting callback for the bytes that file writers write, or None without a
+        limit.
+        """
         return None if self._bucket is None else self._bucket.take
 
     def save(
         self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
     ) -> PendingFile:
-        """Complete and save a file, which is the saver's from here on.
+        """Take ownership of a file, finish and save it, and return a future for the result.
 
-        A small one waits for `finish_ranges`; errors of completing it are raised here. The result
-        raises StorageError where saving failed; the local file is gone either way.
+        A small file is finished here, which can raise, and is saved by `finish_ranges`. The future
+        raises StorageError if saving fails. The local file is removed in either case.
         """
         if self._staging_cipher is None and sst.plain_bytes < SMALL_BYTES:
             return self._keep(sst, describe)
@@ -125,22 +129,22 @@ class Saver:
     def _keep(
         self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
     ) -> PendingFile:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         try:
             finished = sst.finish(sync=False)
             file = describe(finished)
         except BaseException:
             sst.abandon()
             raise
-        saved = Saved((file,), time.monotonic() - begun)
-        kept = _Kept(PendingFile(), saved, finished.path)
+        saved = Saved((file,), time.monotonic() - started_at)
+        kept = _SmallFile(PendingFile(), saved, finished.path)
         self._kept.append(kept)
         return kept.pending
 
     def _save(self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]) -> Saved:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         try:
-            # A storage that keeps the file syncs it; one that sends it away needs no such wait.
+            # A local storage syncs the file itself, and an upload needs no sync.
             finished = sst.finish(sync=False)
             file = describe(finished)
             if self._staging_cipher is not None and not self._storage.discards:
@@ -150,12 +154,12 @@ class Saver:
         except BaseException:
             sst.abandon()
             raise
-        return Saved((file,), time.monotonic() - begun)
+        return Saved((file,), time.monotonic() - started_at)
 
     def _save_decrypted(
         self, file: BackupFile, staged: FinishedSst, staging_cipher: Cipher
     ) -> BackupFile:
-        """Save what a file holds that is encrypted with `staging_cipher`; describe that."""
+        """Decrypt and save a staged file, and return its metadata with the plaintext's checksum."""
         from bkctl.backup.worker.decrypted_file import DecryptedBackupFile
 
         with DecryptedBackupFile(staged, staging_cipher) as plain:
@@ -168,14 +172,16 @@ class Saver:
         ranges: Sequence[Sequence[PendingFile]],
         record: Recorder,
     ) -> PendingRanges:
-        """Wait for the files of ranges beside the scan, then let `record` write them down."""
+        """Wait for the ranges' files in the background, then call `record`; return a future of
+        outcomes.
+        """
         kept, self._kept = self._kept, []
-        # Files are taken from the queue in order, so this one never waits for one behind it.
+        # The queue is processed in order, so this task never waits for a later one.
         return self._submit(self._finish_ranges, kept, ranges, record)
 
     def _finish_ranges(
         self,
-        kept: list[_Kept],
+        kept: list[_SmallFile],
         ranges: Sequence[Sequence[PendingFile]],
         record: Recorder,
     ) -> list[Outcome]:
@@ -185,9 +191,9 @@ class Saver:
         record([(i, each.files) for i, each in enumerate(outcomes) if isinstance(each, Saved)])
         return outcomes
 
-    def _save_kept(self, kept: list[_Kept]) -> None:
-        """Save small files together: all of them, or each has the error."""
-        begun = time.monotonic()
+    def _save_kept(self, kept: list[_SmallFile]) -> None:
+        """Save small files in one operation; if it fails, every file's future gets the error."""
+        started_at = time.monotonic()
         paths = {file.name: each.path for each in kept for file in each.saved.files}
         try:
             self._storage.save_files(self._folder, paths)
@@ -196,24 +202,24 @@ class Saver:
                 each.path.unlink(missing_ok=True)
                 each.pending.set_exception(e)
             return
-        share = (time.monotonic() - begun) / len(kept)
+        share = (time.monotonic() - started_at) / len(kept)
         for each in kept:
             each.pending.set_result(Saved(each.saved.files, each.saved.seconds + share))
 
     def discard(self, files: Sequence[PendingFile]) -> None:
-        """Remove files, or do not save them, as their range is done anew: none is left then."""
+        """Delete saved files and drop pending ones, because their range will be backed up again."""
         for pending in files:
             kept = next((each for each in self._kept if each.pending is pending), None)
             if kept is not None:
                 self._kept.remove(kept)
                 kept.path.unlink(missing_ok=True)
                 continue
-            with suppress(BkctlError, OSError, MemoryError):  # not saved, or one that no one names
+            with suppress(BkctlError, OSError, MemoryError):  # unsaved, or left unreferenced
                 for file in heartbeat.result_of(pending).files:
                     self._storage.delete(f"{self._folder}/{file.name}")
 
     def close(self) -> None:
-        """Wait for what is under way and end the threads."""
+        """Wait for the running uploads, cancel the queued ones, and stop the threads."""
         with heartbeat.waiting():
             self._threads.shutdown(wait=True, cancel_futures=True)
         if self._bucket is not None:
@@ -221,7 +227,7 @@ class Saver:
 
 
 def _outcome(files: Sequence[PendingFile]) -> Outcome:
-    """What came of a range, once all its files are through."""
+    """Wait for all files of a range, and return them combined, or the first error."""
     try:
         each = [file.result() for file in files]
     except (BkctlError, OSError, MemoryError) as e:
