@@ -163,7 +163,7 @@ def test_a_run_goes_on_with_the_same_key_only(store: Path, tmp_path: Path) -> No
     cancelled = request(store, tmp_path / "r", cipher=KEY, **options)
     assert take_backup(cancelled, Quiet(), lambda: True).status == "cancelled"
     for cipher in (None, OTHER, KEYS["aes128-ctr"]):
-        with pytest.raises(UsageError, match="was begun with"):
+        with pytest.raises(UsageError, match="was started with"):
             backup(store, tmp_path / "r", resume=True, cipher=cipher, **options)
     assert backup(store, tmp_path / "r", resume=True, cipher=KEY, **options).status == "ok"
     assert verify(tmp_path / "r", "b", Level.DEEP, KEY).status == "ok"

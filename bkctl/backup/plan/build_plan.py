@@ -258,7 +258,7 @@ def _notes(origin: Origin, source: OpenStore) -> list[str]:
     return [
         (
             "without a region map, it is unknown which regions are up to date on this store: "
-            "writes to regions led by other stores, and writes that this store has not applied yet, "
-            "may be missing"
+            "writes to regions led by other stores, and writes that this store has not applied "
+            "yet, may be missing"
         )
     ]

@@ -303,7 +303,7 @@ def test_another_store_in_its_place_is_refused(
     file.write_text(f'[stores]\n3 = "{stores[0]}"\n')
     done = back_up(cluster, file, tmp_path / "repository")
     assert done.code == 2
-    assert "is store 2; correct --cluster" in done.stderr
+    assert "is store 2; correct the path in the --cluster file" in done.stderr
     assert cluster.private_folders == []
 
 

@@ -156,7 +156,7 @@ def test_one_at_another_standing_will_not(field: str) -> None:
     own = view(replace(STANDING, **{field: moved}))
     assert "region 8" in difference(own, view(STANDING), [CHOICE])
     live = view(replace(STANDING, **{field: moved}), is_live=True)
-    assert "it is running, and has moved on" in difference(live, view(STANDING), [CHOICE])
+    assert "the store is running, and has changed" in difference(live, view(STANDING), [CHOICE])
 
 
 def test_nor_one_that_lacks_the_region_or_is_another_store() -> None:

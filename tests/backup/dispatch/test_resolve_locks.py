@@ -68,7 +68,7 @@ def test_gives_up_on_a_store_that_does_not_follow() -> None:
     result = resolve_locks(result, store.ask, store.again, lambda: False, timeout)
     (failure,) = result.failures
     assert failure.kind == LOCKED
-    assert "this store does not show" in failure.message
+    assert "this store has not applied that yet" in failure.message
     assert 60 <= time.now < 66
 
 
@@ -92,9 +92,9 @@ def test_another_cluster_is_asked_for_nothing(tmp_path: Path) -> None:
         )
         (failure,) = ask(_locked(1))
         assert failure is not None
-        assert f"is of cluster {CLUSTER_ID}, the store of cluster 5" in failure.message
+        assert f"to cluster {CLUSTER_ID}, but the store belongs to cluster 5" in failure.message
         assert cluster.locks() == {b"\x01": held}
         mine = replace(ask, cluster_id=CLUSTER_ID)
         assert mine(_locked(1)) == [None]
-        assert told == ["the cluster resolved the locks of 1 transaction left by clients"]
+        assert told == ["the cluster resolved the locks of 1 transaction abandoned by clients"]
         assert not cluster.locks()

@@ -55,6 +55,6 @@ def test_a_clock_hours_behind_makes_no_newest_backup(tmp_path: Path) -> None:
         store.collect_garbage(b"key", ahead + 10)
     outcome = backup(tmp_path, "behind", "--end-ts", "-5m")
     assert outcome.document["complete_through"] <= 1
-    assert "the store was written to after this machine's now" in outcome.stderr
+    assert "writes that are later than this machine's current time" in outcome.stderr
     known = backup(tmp_path, "known", "--end-ts", "-5m", "--gc-safe-point", ago(4 * _HOUR))
-    assert "this machine's now" not in known.stderr
+    assert "this machine's current time" not in known.stderr

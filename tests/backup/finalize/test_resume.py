@@ -119,7 +119,7 @@ def test_it_goes_on_from_the_base_that_it_was_begun_with(nights: Nights) -> None
     assert bkctl("merge", "b1", "--storage", repository, "--name", "merged").code == 0
     refused = take_up(nights, "other", 6, "--resume")
     assert refused.code == 2
-    assert "was begun with base 'b1', now it is 'merged'" in refused.stderr
+    assert "was started with base 'b1', but this run has 'merged'" in refused.stderr
     assert take_up(nights, "anew", 6).code == 0
     assert nights.shown("anew") == nights.there
 
@@ -165,7 +165,7 @@ def test_nothing_is_kept_of_a_store_that_was_put_back(nights: Nights, rounds: in
     there = nights.there
     taken = take_up(nights, "one", 5, "--resume")
     assert taken.code == 0
-    assert "was put back to an older copy" in taken.stderr
+    assert "was replaced with an older copy" in taken.stderr
     assert nights.shown("one") == there
 
 

@@ -131,7 +131,7 @@ def test_stores_side_by_side_each_follow_their_own(tmp_path: Path) -> None:
 
 
 def test_a_start_of_its_own_is_refused(store: Path, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="--incremental cannot go with"):
+    with pytest.raises(UsageError, match="--incremental cannot be used with"):
         follow(store, tmp_path / "r", day(4), start_ts=5)
 
 
@@ -147,7 +147,7 @@ def test_a_window_that_gc_reaches_into_is_compared(store: Path, tmp_path: Path) 
         BackupDir(storage, "same").delete()
     TikvStore(store).close()  # what went on until then is forgotten
     passed = follow(store, tmp_path / "r", day(5), gc_safe_point=day(3) + 1)
-    assert "collection has passed its end" in passed.notes[0]
+    assert "collection has passed the base backup's end" in passed.notes[0]
     assert (passed.start_ts, passed.total_kvs) == (day(3), held.total_kvs)
     with pytest.raises(UsageError, match="there is no backup to compare with"):
         backup(store, tmp_path / "r", start_ts=day(4), end_ts=day(6), gc_safe_point=day(5))
@@ -166,7 +166,7 @@ def test_the_one_begun_last_is_taken_up_again(store: Path, tmp_path: Path) -> No
     assert (resumed.status, resumed.name, resumed.end_ts) == ("ok", stopped.name, day(4))
     assert sum(file.total_kvs for file in files_of(repository, resumed.name)) == 2
     # By its name, which was never begun, it is none.
-    with pytest.raises(UsageError, match="nosuch was never begun"):
+    with pytest.raises(UsageError, match="nosuch: no such backup was started"):
         follow(store, repository, day(5), resume_newest=True, name="nosuch")
     # With nothing unfinished it is a new one.
     assert follow(store, repository, day(5), resume_newest=True).end_ts == day(5)

@@ -34,7 +34,7 @@ def test_latest_stays_what_the_store_had(tmp_path: Path, window: tuple[str, ...]
     assert taken.code == 0, taken.stderr
     older = bkctl("backup", "--db", copy, *at, "--incremental", *window, "--json")
     assert older.code == 0, older.stderr
-    assert "has fewer writes than the newest backup was taken of" in older.stderr
+    assert "has fewer writes than when the newest backup was taken" in older.stderr
     assert older.document["complete_through"] < compose(int((time.time() - 7200) * 1000))
     assert len(bkctl("scan", *at, "--json").document["pairs"]) == 40
     assert bkctl("prune", *at, "--keep-last", 1).code == 0

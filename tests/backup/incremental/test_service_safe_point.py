@@ -99,4 +99,4 @@ def test_a_backup_goes_on_where_pd_has_http_only(
     with fake_pd(answering(b'{"gc_safe_point": 1}')) as pd:
         done = bkctl(*arguments, "--storage", tmp_path / "r", "--pd", pd.address)
     assert done.code == 0, done.stderr
-    assert "garbage collection is not held back from what the next backup needs: " in done.stderr
+    assert "so GC may remove versions that the next backup needs: " in done.stderr

@@ -74,7 +74,7 @@ def test_rows_that_went_or_came_without_a_record_of_that_time(nights: Nights) ->
 def test_ordinary_writes_are_looked_at_where_collection_is_held_back(
     nights: Nights, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    monkeypatch.setattr(proof, "_FEW", 0)  # whatever part of the store they are
+    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)  # whatever part of the store they are
     nights.put(b"newer", 15)
     nights.back_up("base", 11, gc_safe_point=at(9))
     if change == "late":
@@ -93,7 +93,7 @@ def test_ordinary_writes_are_looked_at_where_collection_is_held_back(
 def test_what_a_compaction_of_new_files_took_away(
     nights: Nights, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(proof, "_FEW", 0)
+    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)
     nights.compact(b"k", b"l")
     nights.put(b"short-lived", 5)
     nights.put(b"unlike", 15)
@@ -227,7 +227,7 @@ def test_a_store_that_was_put_back_to_an_older_copy(
     nights: Nights, monkeypatch: pytest.MonkeyPatch, writes: int, is_flushed: bool, has_rows: bool
 ) -> None:
     """It has the MANIFEST and the files that it had, and perhaps as many writes."""
-    monkeypatch.setattr(proof, "_FEW", 0)
+    monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)
     path = nights.store.path
     nights.restart()
     nights.store.close()

@@ -343,7 +343,7 @@ def test_a_learner_is_named(cluster: Cluster, tmp_path: Path) -> None:
 def test_without_a_map_it_is_said_what_nobody_knows(cluster: Cluster, tmp_path: Path) -> None:
     report = backup(cluster.store, tmp_path / "repo", load_regions=whole, end_ts=cluster.tick())
     assert report.status == "ok"
-    assert "nothing tells of which regions this store has all there is" in report.notes[0]
+    assert "it is unknown which regions are up to date on this store" in report.notes[0]
 
 
 def test_what_a_base_left_out_is_taken_in_full(cluster: Cluster, tmp_path: Path) -> None:
@@ -414,5 +414,5 @@ def test_what_is_known_to_fail_is_told_before_the_rest_is_read(
     )
     report = take_backup(wanted, Quiet(told.append), notify=told.append)
     assert (report.ranges.done, report.ranges.failed) == (1, 1)
-    assert "region 9 cannot be backed up, so nothing will be published" in told[0]
+    assert "region 9 cannot be backed up, so the backup will not be finalized" in told[0]
     assert "range_done" in told[1:]

@@ -92,7 +92,7 @@ def test_a_part_that_comes_after_garbage_collection_is_refused(
 def test_waiting_ends(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(2, "--wait", "1s")
     assert done.code == 3
-    assert "nothing is recorded of store 2, 3" in done.document["left"][0]
+    assert "--part has not run for store 2, 3" in done.document["left"][0]
     assert "--wait is over" in done.stderr
 
 
@@ -151,7 +151,10 @@ def test_a_base_that_is_not_the_newest_any_more(dead3: list[Path], tmp_path: Pat
     assert between.seal().code == 0
     done = late.seal()
     assert done.code == 3
-    assert "it builds on n0, but now builds on between" in done.document["errors"][0]["message"]
+    assert (
+        "base backup n0, but that has changed (builds on between"
+        in done.document["errors"][0]["message"]
+    )
     assert late.part(2).code == 2
 
 
@@ -203,7 +206,9 @@ def test_what_is_presumed_holds_for_the_same_states_only(decided: Fleet) -> None
         rewrite(fleet, 1, **changes)
         done = fleet.seal()
         assert done.code == 3, done.stderr
-        assert any("has not done it" in each["message"] for each in done.document["errors"])
+        assert any(
+            "has not backed up this range" in each["message"] for each in done.document["errors"]
+        )
         rewrite(fleet, 1, replica_statuses=state.replica_statuses, is_live=False)
     assert fleet.seal().code == 0
 
@@ -231,7 +236,7 @@ def test_locks_that_nobody_here_can_decide(
     assert asked == [("pd:2379", truth("dead3")["cluster_id"], asked[0][2])] * 2
     done = fleet.seal()
     assert done.code == 4, done.stderr
-    assert "once the lock's transaction has ended" in done.document["errors"][0]["message"]
+    assert "after the lock's transaction has ended" in done.document["errors"][0]["message"]
     assert not (fleet.folder / "backupmeta").exists()
 
 

@@ -62,7 +62,7 @@ def state_of(fleet: Fleet, store: int) -> PartState:
 def test_a_range_that_is_not_done(taken: Fleet) -> None:
     for path in taken.folder.glob(f"parts-done/store-{CHOSEN}/*"):
         path.unlink()
-    refused(taken, f"the replica on store {CHOSEN} counts, whose part has not done it")
+    refused(taken, f"replica is on store {CHOSEN}, whose --part run has not backed up")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -80,9 +80,9 @@ def test_a_part_that_is_gone(taken: Fleet) -> None:
 def test_a_part_of_another_window(taken: Fleet) -> None:
     done = taken.part(FIRST, "--end-ts", END_TS + 1)
     assert done.code == 2
-    assert "was begun with end_ts" in done.stderr
+    assert "was started with end_ts" in done.stderr
     rewrite(taken, CHOSEN, settings="another's")
-    refused(taken, "taken with other options or for another window")
+    refused(taken, "with different options or for a different time range")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -109,7 +109,7 @@ def test_a_state_that_the_storage_had_too_early(taken: Fleet) -> None:
 def test_a_store_of_another_cluster(taken: Fleet) -> None:
     ident = structs.replace(state_of(taken, CHOSEN).ident, cluster_id=1)
     rewrite(taken, CHOSEN, ident=ident)
-    refused(taken, "it is of cluster 1, not 77117")
+    refused(taken, "it belongs to cluster 1, not 77117")
 
 
 def test_more_that_is_decided_than_applied(taken: Fleet) -> None:
@@ -118,7 +118,7 @@ def test_more_that_is_decided_than_applied(taken: Fleet) -> None:
         structs.replace(each, applied_to=each.applied_to - 1) for each in state.replica_statuses
     ]
     rewrite(taken, CHOSEN, replica_statuses=tuple(behind), decided={})
-    refused(taken, "more of its log counts than its part has applied")
+    refused(taken, "committed Raft log entries that its --part run did not apply")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -129,13 +129,13 @@ def test_a_file_that_is_damaged_or_gone(taken: Fleet) -> None:
     data = bytearray(first.read_bytes())
     data[len(data) // 2] ^= 1
     first.write_bytes(data)
-    refused(taken, "whose part has not done it")
+    refused(taken, "whose --part run has not backed up")
     taken.parts(FIRST)
     second.unlink(missing_ok=True)
     for path in taken.folder.glob("*.sst"):
         path.unlink()
         break
-    refused(taken, "whose part has not done it")
+    refused(taken, "whose --part run has not backed up")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -154,7 +154,7 @@ def test_a_state_that_is_damaged_or_of_another_store(taken: Fleet) -> None:
     path.write_bytes(whole.replace(b'"last_index": ', b'"last_index": 1', 1))
     refused(taken, "its checksum is wrong")
     shutil.copy(taken.folder / "parts/store-3.state", path)
-    refused(taken, "is of store 3")
+    refused(taken, "the state of a different store, store 3")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -171,7 +171,7 @@ def test_a_record_that_names_files_of_others(taken: Fleet) -> None:
         shutil.rmtree(taken.folder / folder)
         changed = structs.replace(finished, files=tuple(files))
         write_checkpoints(storage, taken.name, [changed], folder)
-    refused(taken, "whose part has not done it")
+    refused(taken, "whose --part run has not backed up")
     taken.parts(FIRST)
     sealed(taken)
 
@@ -180,7 +180,7 @@ def test_a_backup_that_is_being_deleted(taken: Fleet) -> None:
     lock = taken.folder / "backup.lock"
     lock.write_text(lock.read_text().replace("{", '{"deleted": true, ', 1))
     for done in (taken.seal(), taken.part(FIRST)):
-        assert (done.code, "is half deleted" in done.stderr) == (2, True), done.stderr
+        assert (done.code, "is partially deleted" in done.stderr) == (2, True), done.stderr
 
 
 def test_the_end_is_told_to_who_watches(taken: Fleet, tmp_path: Path) -> None:
@@ -225,7 +225,11 @@ def test_an_older_log_of_a_store(taken: Fleet) -> None:
     rewrite(taken, CHOSEN, replica_statuses=tuple(newer), host="there", db="/newer")
     done = taken.part(FIRST)
     assert done.code == 2, done.stderr
-    for what in (f"an older copy of store {CHOSEN}", "than /newer on there", "its log of region"):
+    for what in (
+        f"copy of store {CHOSEN} is corrupt or older",
+        "than /newer on there",
+        "its Raft log of region",
+    ):
         assert what in done.stderr
     assert list(taken.folder.glob("*.sst"))
 
@@ -238,8 +242,8 @@ def test_a_damaged_copy_of_a_store(taken: Fleet, tmp_path: Path) -> None:
     again = Fleet([copy], taken.storage, **ACKED)
     done = again.part(0)
     assert done.code == 2, done.stderr
-    assert f"an older copy of store {CHOSEN}" in done.stderr
-    assert "give that one, or begin anew" in done.stderr
+    assert f"copy of store {CHOSEN} is corrupt or older" in done.stderr
+    assert "specify that copy with --db, or start a new backup" in done.stderr
     sealed(taken)
 
 
@@ -250,22 +254,22 @@ def _last_sound(log: Path) -> int:
 
 def test_what_is_sealed_is_closed(taken: Fleet) -> None:
     sealed(taken)
-    for done, what in ((taken.seal(), "is complete"), (taken.part(FIRST), "is sealed already")):
+    for done, what in ((taken.seal(), "is complete"), (taken.part(FIRST), "is already sealed")):
         assert done.code == 2
         assert what in done.stderr
 
 
 def test_what_is_no_backup_in_parts(taken: Fleet, tmp_path: Path) -> None:
     nothing = Fleet(taken.stores, taken.storage, name="nothing")
-    assert "was never begun" in nothing.seal().stderr
+    assert "was never started" in nothing.seal().stderr
     whole = Fleet(taken.stores[1:], tmp_path / "other", name="whole", **ACKED)
     (whole.folder).mkdir(parents=True)
     (whole.folder / "backup.lock").write_text('{"settings": {"mode": "txn"}}')
     done = whole.seal()
-    assert (done.code, "was not begun in parts" in done.stderr) == (2, True)
+    assert (done.code, "was not started with --part" in done.stderr) == (2, True)
     (whole.folder / "backup.lock").write_text('{"settings": {"part": true}}')
     done = whole.seal()
-    assert (done.code, "are damaged" in done.stderr) == (1, True)
+    assert (done.code, "are corrupt" in done.stderr) == (1, True)
     resumed = bkctl(
         "backup",
         "--db",
@@ -317,12 +321,12 @@ def test_other_commands_know_it_for_unfinished(taken: Fleet) -> None:
     [
         (("--end-ts", "now"), "--part needs an --end-ts that is the same on all machines"),
         (("--end-ts", "-5m"), "--part needs an --end-ts that is the same on all machines"),
-        (("--end-ts", (int(time.time()) + 3600) * 1000 << 18), "has not come yet"),
-        (("--resume",), "leave --resume out"),
-        (("--region-map", "none"), "give --region-map store"),
-        (("--raft-log", "all"), "leave --raft-log out"),
-        (("--store-id", 2), "leave --store-id out"),
-        (("--storage", "noop://"), "keeps nothing"),
+        (("--end-ts", (int(time.time()) + 3600) * 1000 << 18), "is in the future"),
+        (("--resume",), "remove --resume"),
+        (("--region-map", "none"), "specify --region-map store"),
+        (("--raft-log", "all"), "remove --raft-log"),
+        (("--store-id", 2), "remove --store-id"),
+        (("--storage", "noop://"), "discards all data"),
         (("--wait", "soon"), "--wait"),
     ],
 )
@@ -336,6 +340,6 @@ def test_options_that_do_not_fit(
 
 def test_a_part_is_one_stores(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, "--db", dead3[1])
-    assert (done.code, "give one --db" in done.stderr) == (2, True)
+    assert (done.code, "specify one --db" in done.stderr) == (2, True)
     plain = bkctl("backup", "--db", dead3[0], "--wait", "5m", "--region-map", "store")
     assert (plain.code, "--wait is for --part" in plain.stderr) == (2, True)

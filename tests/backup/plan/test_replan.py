@@ -304,7 +304,7 @@ def test_after_three_tries_what_is_proved_is_read_and_the_rest_reported() -> Non
     assert found.refused == ()
     assert [each.region for each in found.plan.ranges] == [LEFT, RIGHT]
     assert "planned again 3 times" in found.notes[0]
-    assert "regions 1 of the region map had split or merged since" in found.notes[1]
+    assert "regions 1 have split or merged since the region map" in found.notes[1]
     # One part has moved away, and no map says where to.
     gone = Moving([Store(((LEFT,), (replace(RIGHT, epoch=RegionEpoch(2, 2)),)), is_live=False)])
     found = settled(gone, maps_of([OLD]))

@@ -148,7 +148,9 @@ def test_a_window_of_keys_is_one_of_raw_keys(tmp_path: Path) -> None:
 def test_raw_pairs_without_timestamps_have_no_start(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         store.put_raw(b"a", b"v")
-    with pytest.raises(UsageError, match="raw pairs of API V1 have no timestamps, so --start-ts"):
+    with pytest.raises(
+        UsageError, match="--start-ts, because RawKV data of API V1 has no timestamps"
+    ):
         take(tmp_path / "store", tmp_path / "repo", end_ts=1 << 60, start_ts=1)
 
 
