@@ -266,7 +266,7 @@ def test_without_its_key_nothing_is_begun(
     with pytest.raises(SourceError, match="--master-key FILE"):
         backup(store.path, tmp_path / "r", end_ts=END_TS)
     store.write_key_file(store.key_file, bytes(32))
-    with pytest.raises(SourceError, match="not encrypted by the master key"):
+    with pytest.raises(SourceError, match="cannot be decrypted with the master key"):
         take(store, tmp_path / "r", end_ts=END_TS)
     assert not (tmp_path / "r").exists()
 

@@ -126,7 +126,7 @@ def test_a_part_of_it_comes_back(repository: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cipher", "message"),
     [
-        (None, "is encrypted; give its key with --crypter.method"),
+        (None, "is encrypted; specify its key with --crypter.method"),
         (OTHER, "the key or the method is wrong"),
         (KEYS["aes128-ctr"], "the key or the method is wrong"),
     ],

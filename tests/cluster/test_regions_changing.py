@@ -101,7 +101,7 @@ def test_a_split_is_read_whenever_pd_tells_of_it(store: Path, tmp_path: Path, co
     notes = "\n".join(report.get("notes", []))
     times = ["", "once", "2 times", "3 times", "3 times"][count]
     assert (f"planned again {times}, as" in notes) is bool(count)
-    assert ("own records have them" in notes) is (count == 4)
+    assert ("the store's own metadata" in notes) is (count == 4)
 
 
 @pytest.mark.thorough
@@ -125,7 +125,7 @@ def test_a_static_map_of_a_region_that_split_is_enough(store: Path, tmp_path: Pa
     assert (done.code, done.document["ranges"]["total"]) == (0, 2), done.stderr
     shown = bkctl("ranges", "--db", store, "--region-map", tmp_path / "map.json", "--json")
     assert [each["region_id"] for each in shown.document["ranges"]] == [2, 9]
-    assert "own records have them" in shown.stderr
+    assert "the store's own metadata" in shown.stderr
     ignoring = ("--raft-log", "ignore", "--name", "c")
     done = back_up(store, tmp_path / "repo", "--region-map", tmp_path / "map.json", *ignoring)
     # Its records are those of before the split.
@@ -156,7 +156,7 @@ def test_a_map_in_a_pipe_is_read_once(store: Path, tmp_path: Path) -> None:
 def test_pd_is_to_be_named(store: Path, tmp_path: Path) -> None:
     done = back_up(store, tmp_path / "repo", "--region-map", "pd")
     assert done.code == 2
-    assert "--region-map pd asks PD for the regions; give --pd URL" in done.stderr
+    assert "--region-map pd reads the Regions from PD; specify --pd URL" in done.stderr
 
 
 def test_a_range_is_tried_again_as_it_is_read_now() -> None:

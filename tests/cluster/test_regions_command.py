@@ -120,7 +120,7 @@ def test_options_of_one_store_are_refused_with_several(tmp_path: Path) -> None:
     for option in ("--store-id", "--raft-dir", "--wal-dir"):
         done = regions(paths, option, "1")
         assert (done.code, done.stdout) == (2, "")
-        assert f"{option} is one store's" in done.stderr
+        assert f"{option} applies to a single store" in done.stderr
     assert regions([paths[0], paths[0]]).code == 2
 
 

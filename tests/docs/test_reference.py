@@ -13,11 +13,11 @@ def test_the_reference_has_every_kind_of_thing() -> None:
     page = reference()
     for told in (
         "## bkctl prune\n",
-        "| `--keep-last N` | Keep the N newest. At least 1. |",
-        "| `--leftovers-after SPAN` | Remove unfinished runs after SPAN without change; until then "
-        "`--resume` can use them. Default: `7d`. |",
+        "| `--keep-last N` | Keep the N newest backups. At least 1. |",
+        "| `--leftovers-after SPAN` | Remove unfinished backups that have not changed for this "
+        "long. Until then, they can be resumed. Default: `7d`. |",
         "bkctl prune --storage 'gcs://bucket/backups' --keep-last 3 --keep-within 30d\n",
         "- `129`, `130`, `143`: interrupted\n",
-        "- `7`: published, but some regions lacked a majority\n",
+        "- `7`: backup finalized, but some Regions had no Raft quorum\n",
     ):
         assert told in page

@@ -107,7 +107,7 @@ def test_nights_and_a_week_of_the_script(host: dict[str, str], tmp_path: Path) -
     assert not (tmp_path / "logged").exists()
     done = run("/bin/sh", SCRIPT, "verify", env=host)
     assert (done.returncode, done.stderr.count('"level": "error"')) == (0, 0), done.stderr
-    assert "whole" in done.stdout
+    assert ": valid (level" in done.stdout
 
 
 @pytest.mark.thorough

@@ -61,7 +61,7 @@ def test_a_damaged_file_of_a_store_costs_its_keys_alone(shop: Shop, tmp_path: Pa
     file.write_bytes(data)
     at = "--db", store, "--at", shop.second
     assert (
-        "; of a cluster's stores, leave the damaged" in export(tmp_path / "a", *at, code=3).stderr
+        "several stores, remove the corrupt one" in export(tmp_path / "a", *at, code=3).stderr
     )
     done = export(tmp_path / "b", *at, "--skip-damaged", "--json", code=8).document
     assert file.name in done["damaged_rows"][0]

@@ -68,7 +68,7 @@ def test_what_only_a_minority_has_is_taken_if_that_is_allowed(
     refused = export(tmp_path / "out", "--db", late, *AS_STORED, code=2)
     assert "--allow-minority" in refused.stderr
     done = export(tmp_path / "out", "--db", late, "--allow-minority", *AS_STORED, code=7)
-    assert "of 5 regions fewer than a majority of voters were available" in done.stderr
+    assert "5 Regions had no Raft quorum" in done.stderr
     acked = {key: value for key, value, _ in acked_writes("dead3")}
     assert not acked.items() <= pairs_in(tmp_path / "out").items()
 

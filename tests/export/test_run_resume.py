@@ -64,8 +64,8 @@ def test_interrupted_it_says_how_to_go_on(
     with monkeypatch.context() as patch:
         patch.setattr(command, "stop_on_signal", stopped)
         outcome = export(out, *args, code=128 + signal.SIGTERM)
-    assert "not whole; --resume goes on with what is finished" in outcome.stdout
-    assert "bkctl: interrupted; --resume goes on with what is finished\n" in outcome.stderr
+    assert "incomplete; run the command again with --resume" in outcome.stdout
+    assert "bkctl: interrupted; to continue the export, run the same command" in outcome.stderr
     assert (
         "holds an unfinished export; pass --resume to continue it"
         in export(out, *args, code=2).stderr

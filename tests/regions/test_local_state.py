@@ -61,19 +61,19 @@ def test_unknown_fields_of_every_kind_are_skipped() -> None:
         ("12020800", "no ID"),
         ("080512020806", "unknown state 5"),
         ("1001", "region is a number"),
-        ("0a00", "state is no number"),
-        ("12", "cut short"),
-        ("1205", "cut short"),
-        ("12020a00", "region id is no number"),
-        ("120608061a056162", "cut short or garbled"),
+        ("0a00", "state is not a number"),
+        ("12", "truncated"),
+        ("1205", "truncated"),
+        ("12020a00", "region id is not a number"),
+        ("120608061a056162", "truncated or corrupt"),
         ("120408062001", "epoch is a number"),
         ("120808061201621a0161", "end_key is not after start_key"),
         ("120608062a021804", "unknown role 4"),
-        ("13", "cut short or garbled"),
-        ("07", "cut short or garbled"),
-        ("0a", "cut short"),
-        ("f101000000", "cut short"),
-        ("ff" * 11, "cut short or garbled"),
+        ("13", "truncated or corrupt"),
+        ("07", "truncated or corrupt"),
+        ("0a", "truncated"),
+        ("f101000000", "truncated"),
+        ("ff" * 11, "truncated or corrupt"),
     ],
 )
 def test_damaged_records_are_corruption(value: str, reason: str) -> None:
@@ -155,7 +155,7 @@ def test_regions_without_whole_data_here_are_skipped_with_the_reason() -> None:
 
 
 def test_a_damaged_record_is_named_by_its_region() -> None:
-    with pytest.raises(CorruptionError, match=r"record of Region 5 .*cut short"):
+    with pytest.raises(CorruptionError, match=r"record of Region 5 .*truncated"):
         load_regions([(region_state_key(5), b"\x12\x05")], store_id=1)
 
 

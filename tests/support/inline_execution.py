@@ -142,7 +142,7 @@ class _Pool:
             worker.close_opened()
         # The next command's tables may have the same ids.
         if slices := sys.modules.get("bkctl.restore.tidb.rewrite_worker"):
-            slices._opened = slices._Opened()
+            slices._opened = slices._OpenedChain()
 
     def terminate(self) -> None:
         self.close()

@@ -116,7 +116,7 @@ def test_a_list_takes_no_more_for_raw_ranges_without_end(storage: LocalStorage, 
     put(storage, "large/backupmeta", (field(9, b"") * 10_000 for _ in range(200)))
     ended = measured("list", "--storage", storage.url)
     assert (ended.code, ended.stderr) == (0, "")
-    assert "names more than 65536 raw ranges" in ended.stdout
+    assert "lists more than 65536 raw ranges" in ended.stdout
     assert "total: 1 complete backup, 1 damaged" in ended.stdout
     assert ended.peak < usual + 30
 

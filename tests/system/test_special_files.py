@@ -27,7 +27,7 @@ def sparse(path: Path) -> None:
 
 KINDS: dict[str, tuple[Callable[[Path], None], str]] = {
     "zero": (lambda path: path.symlink_to("/dev/zero"), "a device"),
-    "sparse": (sparse, "5,368,709,120 bytes, where at most"),
+    "sparse": (sparse, "5,368,709,120 bytes; the limit for this file is"),
     "pipe": (os.mkfifo, "a named pipe"),
     "directory": (lambda path: path.mkdir(), "a directory"),
 }

@@ -42,15 +42,15 @@ def test_what_is_not_trusted_is_told_at_once(
             assert "\n" not in str(raised.value)
             return str(raised.value)
 
-        assert "does not pass: " in (wrong := says(other.ca, own.cert, own.key))
-        assert "(--ca is to hold who signed it)" in wrong
-        assert "it wants a client's certificate" in says(own.ca, None, None)
-        assert "it refuses the client's certificate" in says(own.ca, other.cert, other.key)
+        assert "failed verification: " in (wrong := says(other.ca, own.cert, own.key))
+        assert "(--ca must contain the CA that signed it)" in wrong
+        assert "the server requires a client certificate" in says(own.ca, None, None)
+        assert "the server rejected the client certificate" in says(own.ca, other.cert, other.key)
         by_name = says(own.ca, own.cert, own.key, address=at.replace("127.0.0.1", "localhost"))
         assert "not valid for 'localhost'" in by_name
     with Cluster(tmp_path) as cluster:
         plain = says(own.ca, own.cert, own.key, address=cluster.pd_address)
-        assert "it does not speak TLS" in plain
+        assert "the server does not use TLS" in plain
 
 
 @pytest.mark.parametrize("ask", [fetch_gc_safe_point, by_grpc])
@@ -58,7 +58,7 @@ def test_a_certificate_that_has_expired_is_told(tmp_path: Path, ask: Ask) -> Non
     files = make_certificates(tmp_path / "tls", is_expired=True)
     with (
         Cluster(tmp_path, tls=files) as cluster,
-        pytest.raises(UsageError, match="does not pass: certificate has expired"),
+        pytest.raises(UsageError, match="failed verification: certificate has expired"),
     ):
         ask(cluster.pd_address, make_tls(files.ca, None, None))
 

@@ -485,22 +485,22 @@ def test_a_key_goes_to_workers_by_tls_and_shows_nowhere(tmp_path: Path) -> None:
     [
         (("--executor", "dask://nobody"), "is neither local nor dask://HOST:PORT"),
         (("--executor", "dask://h:1"), "--cluster is missing"),
-        (("--cluster", "{file}"), "--cluster is for --executor dask://"),
-        (("--executor", "dask://h:1", "--cluster", "{file}", "--db", "x"), "--db cannot go with"),
-        (("--executor", "dask://h:1", "--cluster", "{file}", "--jobs", 2), "--jobs cannot go"),
+        (("--cluster", "{file}"), "--cluster requires --executor dask://"),
+        (("--executor", "dask://h:1", "--cluster", "{file}", "--db", "x"), "--db cannot be used with"),
+        (("--executor", "dask://h:1", "--cluster", "{file}", "--jobs", 2), "--jobs cannot be used"),
         (
             (
                 *("--executor", "dask://h:1", "--cluster", "{file}"),
                 *("--crypter.method", "aes128-ctr", "--crypter.key", "00" * 16),
             ),
-            "would go to the Dask workers in clear",
+            "would be sent to the Dask workers unencrypted",
         ),
         (
             (
                 *("--executor", "dask://h:1", "--cluster", "{file}"),
                 *("--storage", "s3://bucket/p?access-key=a&secret-access-key=hidden"),
             ),
-            "would go to the Dask workers in clear",
+            "would be sent to the Dask workers unencrypted",
         ),
     ],
 )

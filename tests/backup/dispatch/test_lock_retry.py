@@ -85,7 +85,7 @@ def test_patience_ends(tmp_path: Path) -> None:
 def test_what_was_collected_while_locks_were_waited_for_is_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_safe_point, "point_to_ask", lambda *_: 101)
+    monkeypatch.setattr(stored_safe_point, "fallback_safe_point", lambda *_: 101)
     time = Time()
     with TikvStore(tmp_path / "store") as tikv:
         two_regions(tikv, tmp_path)

@@ -104,7 +104,7 @@ def test_what_is_committed_before_an_end_to_come_is_in_the_next_backup(
 ) -> None:
     repository = store.path.with_name("repo")
     back_up(store, "one", "--end-ts", "-30m")
-    assert "has not come yet" in back_up(store, "two", "--end-ts", clock.ts(HOUR), *kind).stderr
+    assert "is in the future" in back_up(store, "two", "--end-ts", clock.ts(HOUR), *kind).stderr
     put(store, b"second", clock.ts(HOUR / 2))
     clock.ahead = 2 * HOUR
     if how == "merge":

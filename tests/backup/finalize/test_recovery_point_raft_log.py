@@ -45,7 +45,7 @@ def map_file(tmp_path: Path) -> Path:
 @pytest.fixture(autouse=True)
 def trust(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is compared but what a base is known not to be complete for."""
-    monkeypatch.setattr(taking, "prove", by_timestamps)
+    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
 
 
 def night(

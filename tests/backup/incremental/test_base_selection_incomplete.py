@@ -81,7 +81,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     """Bases are trusted as far as they are complete: a comparison would find what they lack."""
-    monkeypatch.setattr(taking, "prove", by_timestamps)
+    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", by_timestamps)
     return Site(tmp_path)
 
 

@@ -217,7 +217,7 @@ def test_another_backup_with_the_same_end_changes_nothing(tmp_path: Path) -> Non
     assert read_out(repository, "next") == {b"a": b"full", b"l": b"next"}
     with (
         open_storage(parse_storage(str(repository))) as storage,
-        pytest.raises(UsageError, match="next builds on full"),
+        pytest.raises(UsageError, match="next depends on full"),
     ):
         plan_deletion(storage, ["full"], 0.0)
 

@@ -82,7 +82,7 @@ def test_a_part_that_comes_after_garbage_collection_is_refused(
 ) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", end_ts=END_TS)
     assert fleet.part(0).code == 0
-    monkeypatch.setattr(stored_safe_point, "point_to_ask", lambda *_: END_TS + 1)
+    monkeypatch.setattr(stored_safe_point, "fallback_safe_point", lambda *_: END_TS + 1)
     assert fleet.part(1).code == 0  # the other store's replicas count, so nothing is read
     refused = fleet.part(0)
     assert (refused.code, fleet.seal().code) == (2, 3)
@@ -93,7 +93,7 @@ def test_waiting_ends(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(2, "--wait", "1s")
     assert done.code == 3
     assert "--part has not run for store 2, 3" in done.document["left"][0]
-    assert "--wait is over" in done.stderr
+    assert "--wait timed out" in done.stderr
 
 
 def test_chains_go_on_from_what_was_sealed(dead3: list[Path], tmp_path: Path) -> None:

@@ -84,7 +84,7 @@ def test_one_store_alone_is_refused_with_the_remedy(stores: list[Path], tmp_path
     assert done.code == 3
     assert not (fleet.folder / "backupmeta").exists()
     assert {error["kind"] for error in done.document["errors"]} == {"not_leader"}
-    assert "of its 3 voters 1 are available" in done.document["errors"][0]["message"]
+    assert "1 of the Region's 3 voters are available" in done.document["errors"][0]["message"]
     assert [remedy[:30] for remedy in done.document["remedies"]] == [
         "on the machine of store 2: bkc",
         "on the machine of store 3: bkc",

@@ -306,7 +306,7 @@ def test_one_run_at_a_time(taken: Fleet) -> None:
 
 def test_other_commands_know_it_for_unfinished(taken: Fleet) -> None:
     shown = bkctl("list", "--storage", taken.storage)
-    assert "parts: 3, not sealed yet" in shown.stdout
+    assert "per-store backups: 3, not sealed yet" in shown.stdout
     assert bkctl("show", taken.name, "--storage", taken.storage).code == 0
     assert bkctl("verify", taken.name, "--storage", taken.storage).code == 2
     prune = ("prune", "--storage", taken.storage, "--keep-last", 1)
@@ -342,4 +342,4 @@ def test_a_part_is_one_stores(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, "--db", dead3[1])
     assert (done.code, "specify one --db" in done.stderr) == (2, True)
     plain = bkctl("backup", "--db", dead3[0], "--wait", "5m", "--region-map", "store")
-    assert (plain.code, "--wait is for --part" in plain.stderr) == (2, True)
+    assert (plain.code, "--wait requires --part" in plain.stderr) == (2, True)

@@ -141,7 +141,7 @@ def test_a_window_of_keys_is_one_of_raw_keys(tmp_path: Path) -> None:
     )
     expected = {k: v for k, v in history.as_of(history.now).items() if start <= k < end}
     assert report.total_kvs == len(expected) > 0
-    with pytest.raises(UsageError, match="begin with r"):
+    with pytest.raises(UsageError, match="start with r"):
         take(tmp_path / "store", tmp_path / "repo", end_ts=history.now, start_key=b"t")
 
 

@@ -156,10 +156,10 @@ def test_merges_of_merges_may_be_as_deep_as_they_like() -> None:
 @pytest.mark.parametrize(
     ("command", "why"),
     [
-        (b"\x0a\xff\xff\xff\xff\x0f", "garbled"),
+        (b"\x0a\xff\xff\xff\xff\x0f", "truncated or corrupt"),
         (b"\x00simple", "partitioned-raft-kv"),
         (b"\x12\x02\x20\x05", "put is a number"),
-        (b"\x12\x06\x22\x04\x0a\x02\xff\xfe", "garbled"),
+        (b"\x12\x06\x22\x04\x0a\x02\xff\xfe", "truncated or corrupt"),
         (admin("changes", []), "leaves a joint state"),
         (admin("rollback", 7), "rolls back a merge that the Region is not in"),
         (admin("prepare", 5), "entries that are already compacted"),

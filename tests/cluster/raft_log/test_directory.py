@@ -206,5 +206,5 @@ def test_more_files_than_may_be_open_are_told(
 ) -> None:
     make(tmp_path, 1)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (200, 200))
-    with pytest.raises(SourceError, match=r"Raft log files have to be kept open, and only 200"):
+    with pytest.raises(SourceError, match=r"Raft log files must be kept open, but .* is 200"):
         LogFiles([tmp_path], PlainFile)

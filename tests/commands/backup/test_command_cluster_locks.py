@@ -35,7 +35,7 @@ def test_orphans_are_ended_and_the_backup_is_exact(tmp_path: Path) -> None:
             orphan.leave_in(cluster)
         done = backup_of(cluster, "b", "--resolve-locks", "--pd", cluster.pd_address)
         assert (done.returncode, done.stdout.count("published")) == (0, 1), done.stderr
-        assert "transactions left by clients" in done.stderr
+        assert "transactions abandoned by clients" in done.stderr
         assert pairs_in(tmp_path / "r" / "b") == expected(orphans, MAX_TS) == cluster.contents()
 
 

@@ -167,5 +167,5 @@ def test_a_work_dir_in_the_repository_is_refused(command: str, store: Path, tmp_
         options += ["--db", store, "--region-map", "none"]
     outcome = bkctl(command, *options)
     assert outcome.code == 2
-    assert f"{inside} lies in the repository" in outcome.stderr
+    assert f"{inside} is inside the repository" in outcome.stderr
     assert os.listdir(repository) == ["work"]

@@ -47,7 +47,7 @@ def test_a_partial_backup_is_taken_only_where_it_is_meant(damaged: Path, tmp_pat
 
     target = tmp_path / "restored"
     assert (
-        "holds no complete backup but x-partial"
+        "has no complete backup except x-partial"
         in bkctl("restore", *repository, "--to", target).stderr
     )
     refused = bkctl("restore", "x-partial", *repository, "--to", target)

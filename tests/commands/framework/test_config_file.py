@@ -168,7 +168,7 @@ def origin_of_bad_value(*arguments: str, **env: str) -> Outcome:
 
 
 def test_a_bad_value_says_where_it_came_from() -> None:
-    assert "'later' is no timestamp" in origin_of_bad_value("--end-ts", "later").stderr
+    assert "'later' is not a valid timestamp" in origin_of_bad_value("--end-ts", "later").stderr
     stderr = origin_of_bad_value(BKCTL_END_TS="later").stderr
     assert "'--end-ts'" in stderr
     assert "(from BKCTL_END_TS)" in stderr

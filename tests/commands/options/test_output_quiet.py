@@ -19,7 +19,7 @@ def test_a_backup_that_is_published_says_nothing(asked):
     done = bkctl(*asked, "--name", "a", "--start-ts", 5, "--quiet")
     assert (done.code, done.stdout, done.stderr) == (0, "", "")
     told = bkctl(*asked, "--name", "b", "--start-ts", 5)
-    assert "nothing can be restored from this one alone" in told.stderr
+    assert "has no base and cannot be restored alone" in told.stderr
     assert "published" in told.stdout
 
 

@@ -59,7 +59,7 @@ def test_verify_takes_those_of_the_store(repository: Path) -> None:
     found = bkctl("verify", *at, "--store-id", 1, "--all").document
     assert [entry["name"] for entry in found] == ["one", "one-later"]
     refused = bkctl("verify", *at, "--store-id", 9)
-    assert (refused.code, "no complete backup of store 9 alone" in refused.stderr) == (2, True)
+    assert (refused.code, "single-store backup of store 9" in refused.stderr) == (2, True)
 
 
 def test_keys_are_read_from_the_backups_of_the_store(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ def test_every_command_that_opens_a_store_takes_it(
     ):
         without = bkctl(*command)
         assert without.code == 2, command
-        assert without.stderr.endswith("give its master key with --master-key FILE\n")
+        assert without.stderr.endswith("specify its master key with --master-key FILE\n")
         assert "Traceback" not in without.stderr
         assert bkctl(*command, *key).code == 0, command
     assert bkctl(*command, env={"BKCTL_MASTER_KEY": str(store.key_file)}).code == 0
@@ -73,7 +73,7 @@ def test_a_key_that_others_may_read_draws_a_warning(
     outcome = bkctl("regions", "--db", store.path, "--master-key", store.key_file)
     assert outcome.code == 0
     (line,) = outcome.stderr.strip().splitlines()
-    assert f"{store.key_file}: others may read or change this master key" in line
+    assert f"{store.key_file}: other users can read or change this master key" in line
 
 
 def test_no_output_shows_a_key(sample: tuple[EncryptedStore, Made], tmp_path: Path) -> None:

@@ -144,9 +144,9 @@ def test_rows_are_read_by_the_names_that_tables_have_at_the_end(shop: Shop, chai
         document = bkctl("get", f"shop.{name}_r3", backup_name, *at, "--json").document
         assert document["value"] == shop.rows(ts, row)[row].hex().upper()
     gone = bkctl("get", "shop.sales_r4", *at)
-    assert (gone.code, "shop.Sales_r4: deleted, says incr" in gone.stderr) == (1, True)
+    assert (gone.code, "shop.Sales_r4: deleted, according to incr" in gone.stderr) == (1, True)
     for key, words in (
-        ("shop.orders_r3", "no key of a table"),
+        ("shop.orders_r3", "not a key of any known table"),
         ("shop.parts_r3", "shop.parts/P0_r3"),
     ):
         outcome = bkctl("get", key, *at)
@@ -200,7 +200,7 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
             key.hex().upper(): rows[key].hex().upper() for key in keys
         }
     outcome = bkctl("get", "shop.sales_r5", "part", *repository)
-    assert (outcome.code, "no schemas of TiDB" in outcome.stderr) == (2, True)
+    assert (outcome.code, "the data has no TiDB schemas" in outcome.stderr) == (2, True)
     to = ("--to", tmp_path / "restored")
     assert bkctl("restore", "incr", "--storage", chain, *to, "--start-key", "shop.sales").code == 0
     entries = history_of(tmp_path / "restored").expected(0, shop.last_ts).entries
@@ -210,7 +210,7 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("ranges", "--start-key", "shop.none"), "--start-key: 'shop.none' is no key of a table"),
+        (("ranges", "--start-key", "shop.none"), "--start-key: 'shop.none' is not a key of any known table"),
         (
             ("ranges", "--start-key", "shop.Sales", "--redact", "--end-key", "shop.none"),
             "key: ? is",
@@ -221,7 +221,7 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
             ("ranges", "--start-key", "shop.Sales", "--keyspace", "1"),
             "cannot be resolved in a keyspace",
         ),
-        (("backup", "--start-key", "shop.none"), "--start-key: 'shop.none' is no key of a table"),
+        (("backup", "--start-key", "shop.none"), "--start-key: 'shop.none' is not a key of any known table"),
         (
             ("backup", "--start-key", "shop.Sales", "--part", "--name", "b"),
             "--part does not support table names",

@@ -88,7 +88,7 @@ def test_what_is_deleted_absent_or_unknown_is_told_apart(
 ) -> None:
     deleted = next(key for key in rows["full"] if key not in rows["incr"])
     for key, state, words in (
-        (deleted.hex(), "deleted", "deleted, says incr (as of 2026-"),
+        (deleted.hex(), "deleted", "deleted, according to incr (as of 2026-"),
         ("t100_r-1", "not_found", "t100_r-1: not found in full → incr (as of 2026-"),
     ):
         outcome = bkctl("get", key, "--storage", repository, "--json")
@@ -100,7 +100,7 @@ def test_what_is_deleted_absent_or_unknown_is_told_apart(
     backup(sample_store.path, part, name="b", end_ts=END_TS, end_key=deleted)
     outcome = bkctl("get", deleted.hex(), "--storage", part, "--json")
     assert (outcome.code, outcome.document["state"]) == (3, "not_covered")
-    assert "nobody knows; it is not covered by b" in outcome.stderr
+    assert "unknown, because the key is not covered by b" in outcome.stderr
 
 
 def test_damage_has_its_exit_code(own_chain: Path, rows: dict[str, Rows]) -> None:

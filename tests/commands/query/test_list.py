@@ -44,9 +44,9 @@ def test_chains_are_drawn_as_chains(repository: LocalStorage) -> None:
     assert lines[0].split() == ["backup", "state", "age", "kind", "size", "files", "kvs"]
     assert any(line.startswith("full ") for line in lines)
     assert any(line.startswith("└─ incr ") for line in lines)
-    assert "needs a backup that ends at 5" in outcome.stdout
-    assert "begun by host box, pid 43" in outcome.stdout
-    assert "no readable protobuf" in outcome.stdout
+    assert "needs a base backup that ends at 5" in outcome.stdout
+    assert "started by host box, pid 43" in outcome.stdout
+    assert "not a valid protobuf" in outcome.stdout
     assert lines[-1].startswith("total: 3 complete backups, 1 unfinished, 1 damaged")
 
 

@@ -145,7 +145,7 @@ def test_the_list_tells_what_there_is_and_what_is_amiss(pages: dict[str, str]) -
     text = Page(pages["list"]).text
     assert "2complete backups" in text
     assert "torn: damaged; " in text
-    assert "open: unfinished; begun by host h, pid 1" in text
+    assert "open: unfinished; started by host h, pid 1" in text
     assert "full, 2026-11-23 10:15" in text
     assert "2026-11-23 10:15 to 11-24 10:15 · pinned" in text
 
@@ -153,11 +153,11 @@ def test_the_list_tells_what_there_is_and_what_is_amiss(pages: dict[str, str]) -
 def test_one_backup_is_told_with_its_chain_and_how_its_run_went(pages: dict[str, str]) -> None:
     text = Page(pages["show"]).text
     for told in (
-        "The chain, in the order it is restored",
+        "Backup chain, in restore order",
         "region 7 and 2 neighbourst77_r5 to (end)3.0s",
         "up to 295 B/s",
         "\n0s1m15s\n",
-        "1m16sthe run took",
+        "1m16sduration",
         "and 10 smaller regions, 500 B",
         "no region covered",
     ):
@@ -175,7 +175,7 @@ def test_a_backup_that_does_not_tell_its_pace_says_so(repository: Path) -> None:
         source = page_of(repository, "show", "full")
     finally:
         path.write_bytes(before)
-    assert "Nothing tells how fast it went" in source
+    assert "No throughput data" in source
     assert "<rect" not in source
 
 

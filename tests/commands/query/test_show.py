@@ -74,7 +74,7 @@ def test_a_failed_run_shows_its_errors_skipped_regions_and_gaps(tmp_path: Path) 
     )
     told = bkctl("show", "b", "--storage", storage.url).stdout
     assert told.startswith("b: unfinished\n")
-    assert "begun by host box, pid 42" in told
+    assert "started  by host box, pid 42" in told
     assert "region 3: key_is_locked: key 61 is locked" in told
     assert "skipped region 9: no peer here" in told
     assert "no region covered m to n" in told

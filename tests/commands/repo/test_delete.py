@@ -37,7 +37,7 @@ def test_a_dry_run_says_what_the_deletion_does(repository: Path) -> None:
     assert done.document["freed"] == planned["freed"]
     assert {e["name"]: e["reasons"] for e in done.document["backups"]} == {
         "full": ["named"],
-        "incr": ["builds on full"],
+        "incr": ["depends on full"],
     }
     assert there(repository) == {"left"}
 
@@ -58,7 +58,7 @@ def test_a_damaged_backup_goes_without_a_warning(repository: Path) -> None:
 def test_a_refusal_is_one_line_and_removes_nothing(repository: Path, tmp_path: Path) -> None:
     refused = bkctl("delete", "left", "full", "--storage", repository)
     assert (refused.code, refused.stderr.count("\n")) == (2, 1)
-    assert "incr builds on full; to delete that too, add --with-dependents" in refused.stderr
+    assert "depends on full. To delete dependent backups too, add --with-dependents" in refused.stderr
     assert there(repository) == {"full", "incr", "left"}
     assert bkctl("delete", "--storage", repository).code == 2
     assert bkctl("delete", "x", "--storage", tmp_path / "nowhere").code == 1

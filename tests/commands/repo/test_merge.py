@@ -95,7 +95,7 @@ def test_a_damaged_chain_ends_with_5_and_names_the_file(week: Path) -> None:
     path.write_bytes(data)
     told = bkctl("merge", "--storage", week, "--progress", "none")
     assert told.code == 5
-    assert told.stdout.count(f"b3/{path.name}: its SHA-256 is not the one in backupmeta") == 1
+    assert told.stdout.count(f"b3/{path.name}: the file's SHA-256 does not match backupmeta") == 1
     assert "nothing is published" in told.stdout
     document = bkctl("merge", "--storage", week, "--name", "other", "--json").document
     assert document["status"] in ("partial", "failed")
@@ -129,12 +129,12 @@ def test_ranges_that_fail_for_another_reason_end_with_3(
     ("args", "told"),
     [
         (["b9"], "there is no backup"),
-        (["b3"], "backup b3 needs b2, and there is none"),
-        (["--name", "b0"], "exists already"),
-        (["--name", "a/b"], "more than one part of a path"),
+        (["b3"], "backup b3 needs the base backup b2, which is missing"),
+        (["--name", "b0"], "already exists"),
+        (["--name", "a/b"], "contains a path separator"),
         (["--compression", "brotli"], "brotli"),
         (["--sst-max-size", "none"], "--sst-max-size"),
-        (["--name", "m", "--resume"], "was never begun"),
+        (["--name", "m", "--resume"], "no such backup was started"),
     ],
 )
 def test_a_mistake_is_one_line(args: list[str], told: str, week: Path) -> None:
@@ -264,4 +264,4 @@ def test_a_full_backup_at_the_end_is_not_in_its_way(week: Path) -> None:
     assert "nothing to merge" in bkctl("merge", "--storage", week).stdout
     refused = bkctl("merge", "b6", "--storage", week)
     assert refused.code == 2
-    assert "exists already" in refused.stderr
+    assert "already exists" in refused.stderr

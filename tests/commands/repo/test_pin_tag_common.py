@@ -38,7 +38,7 @@ def test_a_pinned_backup_and_its_base_stay_until_it_is_unpinned(repository: Path
     )
     for refused in (("incr1",), ("full1", "--with-dependents")):
         run = bkctl("delete", *refused, *at)
-        assert (run.code, "first take that back with bkctl unpin incr1" in run.stderr) == (2, True)
+        assert (run.code, "First run bkctl unpin incr1" in run.stderr) == (2, True)
     assert bkctl("unpin", "incr1", *at, "--json").document["backups"] == [
         {"name": "incr1", "pinned": False, "tags": []}
     ]
@@ -68,7 +68,7 @@ def test_too_many_tags_of_one_backup_change_none(repository: Path) -> None:
     tags = [f"--set={number}" for number in range(32)]
     assert bkctl("tag", "full3", *tags, *at).code == 0
     run = bkctl("tag", "full2", "full3", "--add", "one-more", *at)
-    assert (run.code, "full3: would have more than 32 tags" in run.stderr) == (2, True)
+    assert (run.code, "full3: cannot add the tags: the backup would have more than 32" in run.stderr) == (2, True)
     assert not (repository / "full2" / "tags.json").exists()
 
 
@@ -92,7 +92,7 @@ def test_marks_are_listed_and_shown_and_are_no_damage(repository: Path) -> None:
 def test_unreadable_marks_are_told_and_keep_the_backup(repository: Path) -> None:
     (repository / "full1" / "tags.json").write_bytes(b"\x00")
     at = ("--storage", repository)
-    assert "tells no marks; the backup counts as pinned" in bkctl("list", *at).stdout
+    assert "cannot be parsed; the backup is treated as pinned" in bkctl("list", *at).stdout
     bkctl("prune", *at, "--keep-last", 1)
     assert "full1" in there(repository)
     assert bkctl("unpin", "full1", *at).code == 0

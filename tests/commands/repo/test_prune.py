@@ -66,7 +66,7 @@ def test_a_dry_run_says_why_and_changes_nothing(repository: Path) -> None:
     assert lines.keys() == {name for name, _, _ in BACKUPS}
     assert lines["incr3"].split()[0] == "keep"
     assert lines["incr3"].endswith("last 1 of 1")
-    assert lines["full3"].endswith("incr3 builds on it")
+    assert lines["full3"].endswith("incr3 depends on it")
     for name in ("full1", "incr1", "incr2", "full2"):
         assert lines[name].split()[0] == "remove"
         assert lines[name].endswith("no rule keeps it")
@@ -97,8 +97,8 @@ def test_what_is_told_is_done(repository: Path) -> None:
     [
         ((), "without a retention rule; specify --keep-last"),
         (("--keep-last", 0), "--keep-last"),
-        (("--keep-within", "30"), "--keep-within: '30' is no span of time; write 30d"),
-        (("--keep-last", 1, "--leftovers-after", "x"), "--leftovers-after: 'x' is no span"),
+        (("--keep-within", "30"), "--keep-within: '30' is not a valid duration; write 30d"),
+        (("--keep-last", 1, "--leftovers-after", "x"), "--leftovers-after: 'x' is not a valid duration"),
     ],
 )
 def test_bad_options(repository: Path, args: tuple[object, ...], message: str) -> None:
@@ -122,7 +122,7 @@ def test_a_damaged_backup_is_warned_of(repository: Path) -> None:
     (repository / "full2" / "backupmeta").write_bytes(b"\xff" * 9)
     done = prune(repository, "--keep-last", 1)
     assert done.code == 0
-    assert "bkctl: warning: backup full2 is damaged, never removed" in done.stderr
+    assert "bkctl: warning: backup full2 is corrupt, never pruned" in done.stderr
     assert "full2" in listed(repository)
 
 

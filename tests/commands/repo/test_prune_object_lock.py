@@ -29,9 +29,9 @@ def test_backups_copies_and_merges_are_kept_and_not_removed(
             assert is_all_kept(place, name)
         pruned = bkctl("prune", "--storage", url, "--keep-last", "1")
         assert (pruned.code, pruned.stderr) == (0, "")
-        assert pruned.stdout.count("kept from deletion by the storage until 20") == 2
+        assert pruned.stdout.count("protected from deletion by the storage until 20") == 2
         assert "removed: 0 backups" in pruned.stdout
         deleted = bkctl("delete", "b1", "--storage", url)
         assert deleted.code == 2
-        assert "b1 is kept from deletion by the storage until 20" in deleted.stderr
+        assert "b1 is protected from deletion by the storage until 20" in deleted.stderr
         assert is_all_kept(url, "b1")

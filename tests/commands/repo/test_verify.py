@@ -114,7 +114,7 @@ def test_damage_is_listed_and_is_exit_code_5(repository: Path) -> None:
     shown = verify("--storage", repository, "--level", "deep")
     assert shown.code == 5
     assert f"  {name}: at offset 0: the block's checksum is " in shown.stdout
-    assert f"  {name}: its SHA-256 is not the one in backupmeta\n" in shown.stdout
+    assert f"  {name}: the file's SHA-256 does not match backupmeta\n" in shown.stdout
     told = verify("--storage", repository, "--level", "deep", "--json")
     assert told.code == 5
     document = told.document
@@ -176,7 +176,7 @@ def test_an_unfinished_backup_is_none(repository: Path) -> None:
 def test_an_empty_repository_has_no_backup_to_verify(tmp_path: Path) -> None:
     done = verify("--storage", tmp_path)
     assert done.code == 2
-    assert "no complete backup there" in done.stderr
+    assert "has no complete backup" in done.stderr
 
 
 def test_against_its_store_a_backup_does_not_differ(
@@ -226,7 +226,7 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Its backups go by timestamps alone, as earlier releases did, and so can be wrong.
-    monkeypatch.setattr(taking, "prove", lambda base, stores, doubt: Proof(base.there))
+    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", lambda base, stores, doubt: Proof(base.there))
     chain = Chain(tmp_path)
     for key in (b"deleted", b"kept"):
         chain.commit(key, 10)
@@ -241,10 +241,10 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
     )
     done = verify(*options)
     assert done.code == 5
-    collected = "deleted, and the delete record was collected before a backup saw it"
+    collected = "deleted, and the delete record was garbage-collected before a backup saw it"
     late = (
-        "came in with a timestamp older than the base (an import?), or was not applied yet when "
-        "the base was taken"
+        "written with a timestamp older than the base backup (possibly by an import), or not yet "
+        "applied when the base backup was taken"
     )
     assert done.stdout.splitlines()[1:] == [
         "  2 keys differ from the store",
@@ -311,7 +311,7 @@ def test_progress_and_damage_go_to_stderr(repository: Path) -> None:
     done = process("verify", "--storage", repository, "--progress", "plain", "--json")
     assert done.returncode == 5
     assert done.stdout.startswith("{\n")
-    assert f"failed: corruption: {name}: its SHA-256" in done.stderr
+    assert f"failed: corruption: {name}: the file's SHA-256" in done.stderr
     assert "Traceback" not in done.stderr
 
 

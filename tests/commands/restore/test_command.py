@@ -61,7 +61,7 @@ def test_people_are_told_the_chain_and_the_time(repository: Path, tmp_path: Path
 def test_what_may_lack_writes_is_said_to(repository: Path, tmp_path: Path) -> None:
     path = repository / "full" / "report.json"
     document = json.loads(path.read_text())
-    for through, told in ((0, "may lack keys or writes"), (MID_TS - 1, "known to be so through")):
+    for through, told in ((0, "may lack keys or writes"), (MID_TS - 1, "up to the recovery point")):
         path.write_text(json.dumps(document | {"complete_through": through}))
         assert told in bkctl("show", "full", "--storage", repository).stdout
         listed = bkctl("list", "--storage", repository, "--json").document["backups"]
@@ -104,7 +104,7 @@ def test_a_damaged_newer_backup_is_not_passed_over_in_silence(
     (repository / "incr" / "backupmeta").write_bytes(b"\xff")
     outcome = bkctl("restore", "latest", "--storage", repository, "--to", tmp_path / "db")
     assert outcome.code == 0
-    assert "warning: backup incr is damaged" in outcome.stderr
+    assert "warning: backup incr is corrupt" in outcome.stderr
     assert f"as of   {MID_TS}" in outcome.stdout
 
 

@@ -267,7 +267,7 @@ def test_a_damaged_file_of_metrics_is_mended(night: Night) -> None:
     night.metrics_file.write_text("bkctl_backup_last_success_end_ts {\n")
     done = night.run("--name", "b")
     assert done.code == 0
-    assert f"bkctl: warning: --metrics-file {night.metrics_file}: no metrics" in done.stderr
+    assert f"bkctl: warning: --metrics-file {night.metrics_file}: the file is not in" in done.stderr
     assert night.value("last_run_status") == 1
 
 

@@ -107,7 +107,7 @@ def test_damage_is_told_and_the_file_keeps_what_others_said(place: Place) -> Non
     assert place.run("verify", "incr").code == 5
     which, report, variables = place.heard()
     assert (which, variables) == ("failure", "damaged 5 incr")
-    message = f"incr: {damaged.name}: its SHA-256 is not the one in backupmeta"
+    message = f"incr: {damaged.name}: the file's SHA-256 does not match backupmeta"
     assert report["errors"] == [{"kind": "corruption", "message": message}]
     assert place.value("verify_errors_total", error="corruption") == 1
     assert place.value("verify_runs_total", status="ok") == 1

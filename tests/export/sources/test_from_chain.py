@@ -51,7 +51,7 @@ def test_an_encrypted_backup_needs_its_key(shop: Shop, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     backup(shop.path, repository, name="secret", end_ts=shop.second, cipher=cipher)
     at = "--storage", repository, "--filter", "shop.came"
-    assert "is encrypted; give its key" in export(tmp_path / "out", *at, code=2).stderr
+    assert "is encrypted; specify its key" in export(tmp_path / "out", *at, code=2).stderr
     given = "--crypter.method", "aes256-ctr", "--crypter.key"
     wrong = export(tmp_path / "out", *at, *given, "f" + key[1:], code=2)
     assert "the key or the method is wrong" in wrong.stderr

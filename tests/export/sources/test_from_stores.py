@@ -30,7 +30,7 @@ def test_a_tidb_without_tables_has_databases(tmp_path: Path) -> None:
         MadeTidb(store, START_TS).create_database("lone")
         store.set_regions(REGIONS)
     done = export(tmp_path / "out", "--db", tmp_path / "store")
-    assert "there was nothing to export" in done.stderr
+    assert "the export is empty" in done.stderr
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [
         "lightning.toml",
         "load.sh",
@@ -108,13 +108,13 @@ def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("args", "told"),
     [
-        ((), "nothing to export is given; give --storage (like local:///backups) or --db"),
-        (("--db", "a", "--storage", "b"), "--db and --storage exclude each other"),
-        (("--db", "a", "--crypter.method", "aes128-ctr"), "--crypter.method says nothing of"),
-        (("--storage", "a", "--raw"), "--raw says nothing of backups (--storage)"),
-        (("--storage", "a", "x", "--at", "5"), "NAME and --at exclude each other"),
+        ((), "no source to export: specify --storage (such as local:///backups) or --db"),
+        (("--db", "a", "--storage", "b"), "--db and --storage cannot be used together"),
+        (("--db", "a", "--crypter.method", "aes128-ctr"), "--crypter.method does not apply to"),
+        (("--storage", "a", "--raw"), "--raw does not apply to an export from backups (--storage)"),
+        (("--storage", "a", "x", "--at", "5"), "NAME and --at cannot be used together"),
         (("--storage", "a", "--time-zone", "Nowhere"), "--time-zone 'Nowhere': unknown time zone"),
-        (("--storage", "a", "--compression", "snappy"), "--compression snappy is for parquet"),
+        (("--storage", "a", "--compression", "snappy"), "--compression snappy requires --format parquet"),
     ],
 )
 def test_what_makes_no_sense_is_refused(tmp_path: Path, args: tuple[str, ...], told: str) -> None:

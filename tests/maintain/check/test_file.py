@@ -84,18 +84,18 @@ DELETE = (versioned_key(b"k", 10), write_record(b"D", 5))
 WRONG_RECORDS: list[tuple[str, list[tuple[bytes, bytes]], str]] = [
     ("after end_ts", [put(b"k", 101)], "has commit_ts 101, outside (0, 100]"),
     ("a Lock", [(versioned_key(b"k", 10), write_record(b"L", 5))], "neither Put nor Delete"),
-    ("a Delete", [DELETE], "is a Delete, which only an incremental backup has"),
+    ("a Delete", [DELETE], "is a Delete, which only an incremental backup may contain"),
     ("two versions", [put(b"k", 20), put(b"k", 10)], "is a second version of its key"),
     ("start_ts", [put(b"k", 10, start_ts=11)], "has start_ts 11 after commit_ts 10"),
-    ("no z", [(b"y" + versioned_key(b"k", 10)[1:], b"P\x05")], "lies outside its file's range"),
+    ("no z", [(b"y" + versioned_key(b"k", 10)[1:], b"P\x05")], "is outside its file's range"),
     ("padding", [(b"zk" + b"\0" * 6 + b"\1\xf8" + encode_ts(10), b"P\x05v\x01v")], "memcomparable"),
-    ("too short", [(b"zk", b"P\x05")], "is no versioned key"),
+    ("too short", [(b"zk", b"P\x05")], "is not a versioned key"),
     ("empty", [(versioned_key(b"k", 10), b"")], "an empty write record"),
-    ("cut", [(versioned_key(b"k", 10), b"P\x05v\x09v")], "write record is cut short"),
+    ("cut", [(versioned_key(b"k", 10), b"P\x05v\x09v")], "write record is truncated"),
     (
         "fenced",
         [(versioned_key(b"k", 10), b"P\x05v\x01vF" + (50).to_bytes(8, "big"))],
-        "was collected already at 50",
+        "has a GC fence at 50",
     ),
 ]
 
@@ -146,8 +146,8 @@ def test_a_file_of_nothing_but_wrong_records_ends_in_a_bounded_list(made: MadeBa
 @pytest.mark.parametrize(
     ("claims", "what"),
     [
-        ({"start_key": b"b"}, "the record of key 61 lies outside its file's range"),
-        ({"end_key": b"c"}, "the record of key 63 lies outside its file's range"),
+        ({"start_key": b"b"}, "the record of key 61 is outside its file's range"),
+        ({"end_key": b"c"}, "the record of key 63 is outside its file's range"),
     ],
 )
 @pytest.mark.parametrize("is_raw", [False, True])

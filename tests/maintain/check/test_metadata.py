@@ -159,7 +159,7 @@ def test_a_backupmeta_that_cannot_be_read_is_damage(taken: Path) -> None:
 
 def test_a_report_that_cannot_be_read_is_damage(taken: Path) -> None:
     (taken / "report.json").write_bytes(b"{")
-    assert told(of(taken)) == ["report.json: no readable JSON; the report is damaged"]
+    assert told(of(taken)) == ["report.json: not readable as JSON; the report is corrupt"]
 
 
 def test_figures_that_the_report_contradicts_are_all_told(taken: Path) -> None:

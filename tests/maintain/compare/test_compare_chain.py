@@ -41,7 +41,7 @@ def edit_report(folder: Path, changes: dict[str, Any]) -> None:
 @pytest.fixture
 def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
     """One whose backups go by timestamps alone, as earlier releases did, and so can be wrong."""
-    monkeypatch.setattr(taking, "prove", lambda base, stores, doubt: Proof(base.there))
+    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", lambda base, stores, doubt: Proof(base.there))
     return Chain(tmp_path)
 
 

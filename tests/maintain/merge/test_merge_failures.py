@@ -176,7 +176,7 @@ def test_a_merge_does_not_go_on_with_a_backup_that_was_taken_anew(repository: Pa
     shutil.rmtree(repository / "b2")
     store = require_shared() / "stores" / "mvcc-short"
     backup(store, repository, start_ts=WEEK[-2], end_ts=END, name="b2")
-    with pytest.raises(UsageError, match="merged from was taken anew"):
+    with pytest.raises(UsageError, match="a source backup was replaced"):
         merged(repository, name="m", resume=True)
 
 

@@ -225,7 +225,7 @@ def test_nothing_is_published_when_a_file_is_missing_or_short(
 def test_a_backup_is_published_once(storage: LocalStorage, scratch: Path) -> None:
     backup_dir = BackupDir(storage, "full")
     take_backup(backup_dir, scratch)
-    with pytest.raises(StorageError, match="backupmeta: exists already"):
+    with pytest.raises(StorageError, match="backupmeta: already exists"):
         backup_dir.publish(replace(meta_of(*FILES), cluster_id=2), REPORT)
     assert backup_dir.read_meta() == meta_of(*FILES)
 
@@ -281,7 +281,7 @@ def test_damaged_descriptions_are_told_with_their_place(storage: LocalStorage) -
     place = f"{storage.url}: backup full"
     with pytest.raises(CorruptionError, match=f"{place}: backupmeta: not a valid protobuf"):
         backup_dir.read_meta()
-    with pytest.raises(CorruptionError, match=f"{place}: report.json: no readable JSON"):
+    with pytest.raises(CorruptionError, match=f"{place}: report.json: not readable as JSON"):
         backup_dir.read_report()
 
 

@@ -241,7 +241,7 @@ def test_tables_are_known_by_their_names(tables: Path, tmp_path: Path) -> None:
         found = bkctl("get", key, "--storage", tables, "--json")
         assert found.document["value"] == b"seven".hex().upper()
     assert bkctl("get", "shop.orders_r8", "--storage", tables).code == 1
-    assert "no key of a table" in bkctl("get", "shop.other_r7", "--storage", tables).stderr
+    assert "not a key of any known" in bkctl("get", "shop.other_r7", "--storage", tables).stderr
     options = ("--storage", tables, "--to", tmp_path / "restored", "--filter")
     assert "no table fits" in bkctl("restore", *options, "shop.other").stderr
     assert bkctl("restore", *options, "shop.orders").code == 0

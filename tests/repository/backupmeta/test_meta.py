@@ -246,10 +246,10 @@ def test_an_index_that_grows_without_end_is_refused(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("file", "why"),
     [
-        (replace(a_file(), name="../../etc/passwd"), "is refused"),
-        (replace(a_file(), name="/etc/passwd"), "is refused"),
-        (replace(a_file(), name=""), "is refused"),
-        (replace(a_file(), name="a\x1b[2J"), "is refused"),
+        (replace(a_file(), name="../../etc/passwd"), "invalid object name"),
+        (replace(a_file(), name="/etc/passwd"), "invalid object name"),
+        (replace(a_file(), name=""), "invalid object name"),
+        (replace(a_file(), name="a\x1b[2J"), "invalid object name"),
         (replace(a_file(), sha256=b"short"), "SHA-256 has 5 bytes"),
         (replace(a_file(), size=2**63), "size of .* implausibly large"),
         (replace(a_file(), total_kvs=2**63), "record count of .* implausibly large"),

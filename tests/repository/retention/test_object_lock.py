@@ -98,5 +98,5 @@ def test_what_a_run_left_that_was_cut_off_while_it_published_is_told(
         assert not decision.is_kept
         return
     assert decision.reasons[0].startswith("protected from deletion")
-    with pytest.raises(StorageError, match=r"cannot be deleted .*wait for its end"):
+    with pytest.raises(StorageError, match=r"cannot be deleted .*wait until it ends"):
         backup_dir.delete()

@@ -106,7 +106,7 @@ def test_a_half_deleted_backup_goes_and_is_not_resumed(storage: Storage, tmp_pat
     publish(storage, tmp_path, "half", 0, ts(0))
     storage.write("half/backup.lock", json.dumps({"deleted": True}).encode())
     storage.delete("half/backupmeta")
-    with pytest.raises(UsageError, match="half is half deleted; let bkctl prune finish that"):
+    with pytest.raises(UsageError, match="half is partially deleted; run bkctl prune to finish"):
         check_same_settings(BackupDir(storage, "half"), {})
     with pytest.raises(UsageError, match="unfinished"):
         BackupDir(storage, "half").claim(b"{}")

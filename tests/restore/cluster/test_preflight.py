@@ -72,5 +72,5 @@ def test_raw_pairs_are_put_back_over_others(
             since = [RawChange(b"r\0\0\0k", b"other"), RawChange(b"r\0\0\0new", b"new")]
             write_raw(stores, "" if version == API_V2 else "default", since)
         done = restore(archives[version], cluster, tmp_path, "--as-new", "--verify")
-        assert "0 came back, 1 changed, 1 deleted" in done.stdout, done.stderr
+        assert "0 restored, 1 changed, 1 deleted" in done.stdout, done.stderr
         assert cluster.raw_contents() == {b"r\0\0\0k": b"value"}

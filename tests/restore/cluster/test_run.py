@@ -44,7 +44,7 @@ def test_some_keys_as_of_a_time_come_back_over_tls(archive: Archive, tmp_path: P
     options += ["--ca", files.ca, "--cert", files.cert, "--key", files.key]
     with Cluster(tmp_path, tls=files) as cluster:
         planned = restore(archive, cluster, tmp_path, *options, "--dry-run")
-        assert "would be restored into, nothing is done" in planned.stdout, planned.stderr
+        assert "would be restored into this cluster (dry run)" in planned.stdout, planned.stderr
         assert cluster.contents() == {}
         done = restore(archive, cluster, tmp_path, *options)
         assert done.code == 0, done.stderr

@@ -294,7 +294,7 @@ def test_a_changed_description_is_damage(sample_store: SampleStore, tmp_path: Pa
     sample_backup(sample_store, tmp_path / "repo")
     meta = tmp_path / "repo" / "b" / "backupmeta"
     meta.write_bytes(meta.read_bytes().replace(b"bkctl ", b"blctl "))
-    with pytest.raises(DamagedBackupError, match="no complete backup; b is damaged"):
+    with pytest.raises(DamagedBackupError, match="no complete backup; backup b is corrupt"):
         restored(tmp_path / "repo", tmp_path / "db")
     result = restored(tmp_path / "repo", tmp_path / "db", name="b")
     assert [finding.file for finding in result.findings] == ["b/backupmeta"]

@@ -94,7 +94,7 @@ def test_deleted_keys_come_back_and_what_was_added_goes(cluster: Cluster) -> Non
     assert cluster.contents() == after
     done = put_back(cluster)
     assert done.code == 0, done.stderr
-    assert "keys    15 came back, 1 changed, 2 deleted; 14 equal" in done.stdout
+    assert "keys    15 restored, 1 changed, 2 deleted; 14 equal" in done.stdout
     assert cluster.contents() == _BEFORE
     assert cluster.locks() == {}
     again = put_back(cluster, "--json").document

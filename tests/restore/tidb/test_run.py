@@ -181,7 +181,7 @@ def test_what_is_there_is_refused_before_anything_is_created(made: Made, tmp_pat
         assert "--rename shop.orders=shop.orders_old" in refused.stderr
         planned = restore(made, cluster, sql, "--filter", "shop.by_id", "--dry-run")
         assert planned.code == 0, planned.stderr
-        assert "1 table would be restored, nothing is done" in planned.stdout
+        assert "1 table would be restored (dry run)" in planned.stdout
         assert "table   shop.by_id, 30 rows" in planned.stdout
         assert not any(each.startswith("CREATE") for each in sql.statements)
 
@@ -210,7 +210,7 @@ def test_a_table_that_is_created_otherwise_is_refused_and_dropped(
         assert not tidb.tables
         partial = restore(made, cluster, sql)
         assert partial.code == 8
-        assert "table shop.orders: is not restored" in partial.stderr
+        assert "table shop.orders: not restored" in partial.stderr
         assert tidb.tables.keys() == {("shop", "by_id"), ("shop", "passing")}
 
 
@@ -220,8 +220,8 @@ def test_what_cannot_be_asked_for(made: Made, tmp_path: Path) -> None:
             (("--filter", "mysql.*"), "is a TiDB system table"),
             (("--filter", "shop.none"), "no table fits"),
             (("--rename", "shop.none=a.b"), "no such table"),
-            (("--start-key", "74"), "whole tables: leave out --start-key"),
-            (("--as-new",), "--tidb and --as-new exclude each other"),
+            (("--start-key", "74"), "entire tables and does not support --start-key"),
+            (("--as-new",), "--tidb and --as-new cannot be used together"),
             (("--tidb-password-file", "/dev/null"), "Access denied"),
         ):
             refused = restore(made, cluster, sql, *options)
@@ -233,7 +233,7 @@ def test_new_names_are_never_passed_over(made: Made, tmp_path: Path) -> None:
     for where in (("--to", tmp_path / "new"), ("--pd", "127.0.0.1:1")):
         refused = bkctl("restore", "--storage", made.repository, *where, "--rename", "shop=old")
         assert refused.code == 2
-        assert "--rename is for tables that a TiDB creates; give --tidb" in refused.stderr
+        assert "--rename applies only to tables restored through TiDB; specify --tidb" in refused.stderr
 
 
 def test_keys_that_are_written_in_another_way_are_refused(made: Made, tmp_path: Path) -> None:

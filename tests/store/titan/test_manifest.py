@@ -56,7 +56,7 @@ def test_edits_of_many_blocks_count() -> None:
         ([next_file(9), deleted(4)], "blob file 4 is deleted, but was never added"),
         ([next_file(9) + varint(99) + varint(1)], "unsupported version edit with tag 99"),
         ([next_file(9) + added(14, 3, 10, 1, 0, 0, keys=(b"a",)) + varint(50)], "is truncated"),
-        ([next_file(9) + added(11, 3)], "cut short"),
+        ([next_file(9) + added(11, 3)], "a varint is truncated"),
     ],
 )
 def test_edits_that_make_no_sense_are_refused(edits: list[bytes], told: str) -> None:

@@ -23,7 +23,7 @@ def test_the_folder_of_all_stores_is_enough(stores, tmp_path):
     repository = tmp_path / "last"
     done = bkctl("backup", "--db", stores[0].parent, "--storage", repository)
     assert done.code == 0, done.stderr
-    assert "holds 3 stores, which are taken as one cluster: tikv1, tikv2, tikv3" in done.stderr
+    assert "contains 3 stores, which are read as one cluster: tikv1, tikv2, tikv3" in done.stderr
     newest = {key: value for key, value, _ in acked_writes("dead3")}
     found = bkctl("scan", "--storage", repository, "--limit", 0, "--json").document["pairs"]
     shown = {each["key"]: each["value"] for each in found}

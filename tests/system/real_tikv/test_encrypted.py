@@ -235,9 +235,9 @@ def test_keys_that_are_missing_or_wrong_are_one_line(
     EncryptedStore.write_key_file(wrong, bytes(32))
     for options, told in (
         ([], "--master-key FILE (" + str(store / "last_tikv.toml") + " names /var/lib/tikv"),
-        (["--master-key", wrong], "not encrypted by the master key in"),
+        (["--master-key", wrong], "cannot be decrypted with the master key in"),
         (["--master-key", tmp_path / "none"], "the master key cannot be read (No such file"),
-        (["--master-key", key], "encrypted by a master key that a KMS keeps (aws"),
+        (["--master-key", key], "its master key is held in a KMS (aws"),
     ):
         if key in options:
             seal_with_kms(store / "key.dict")

@@ -73,4 +73,4 @@ def _restored(cluster: Cluster, folder: Path) -> None:
     archive = Archive(folder / "backups", ({}, {}))
     done = restore(archive, cluster, folder, "--region-size", "1MiB", "--verify")
     assert done.code == 0, done.stderr
-    assert "as in the backup" in done.stdout
+    assert "matching the backup" in done.stdout

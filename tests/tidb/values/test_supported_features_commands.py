@@ -158,7 +158,7 @@ def test_exported_definitions_keep_their_meaning(made: Backup, tmp_path: Path) -
 def test_scan_shows_an_unknown_table_as_it_is_stored(made: Backup) -> None:
     done = bkctl("scan", "--storage", made.repository, "--start-key", "74", "--end-key", "75")
     assert done.code == 0, done.stderr
-    assert "is shown as it is stored: table shop.newer: the table's metadata has" in done.stderr
+    assert "its stored bytes are shown: table shop.newer: the table's metadata has" in done.stderr
     assert BACKUP_DAY in done.stdout
 
 
@@ -183,7 +183,7 @@ def test_restore_names_each_table_that_it_leaves_out(made: Backup, tmp_path: Pat
         assert "softdelete_info" in reasons["shop.newer"]
         assert "TiDB rejects its definition" in reasons["shop.checked"]
         assert "TiDB rejects the view" in reasons["shop.seen"]
-        assert done.stderr.count("is not restored") == 3
+        assert done.stderr.count(": not restored: ") == 3
         assert into.tidb.tables.keys() == {("shop", "plain")}
 
 
