@@ -28,7 +28,7 @@ def main() -> None:
         app(prog_name="bkctl")
     finally:
         interrupts.settle()
-        interrupts.deafen()
+        interrupts.ignore_signals()
         # The operating system frees all memory at exit, so skip the final garbage collection.
         gc.freeze()
         if processes := sys.modules.get("bkctl.process.processes"):

@@ -21,15 +21,15 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from bkctl import __version__, build_commit
-from bkctl.commands.framework.config_file import value_origin, warn_of_variables
-from bkctl.commands.framework.help import write_help, written_argument
+from bkctl.commands.framework.config_file import value_origin, warn_about_misspelled_variables
+from bkctl.commands.framework.help import argument_metavar, write_help
 from bkctl.commands.framework.option_groups import flattened
-from bkctl.commands.parsing.scalars import understand
+from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.errors import BkctlError
 from bkctl.process import interrupts
 from bkctl.process.files.access import private_files
-from bkctl.process.shortage import LACKING, starved, what_failed
+from bkctl.process.shortage import SHORTAGE_ERRNOS, describe_failure, shortage_from_error
 from bkctl.ui.terminal import log, quiet, redaction
 from bkctl.ui.terminal import table_names as naming
 
@@ -149,7 +149,7 @@ class BkctlGroup(TyperGroup):
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the top-level options, with fast value parsing enabled."""
-        return list(map(understand, super().get_params(ctx)))
+        return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def _complete(self, ctx: Any, arguments: list[str]) -> None:
         """Print the tab completion candidates for a shell, and exit."""
@@ -185,7 +185,7 @@ class BkctlGroup(TyperGroup):
         """Reset the process-wide output settings and run the selected command."""
         _open_missing_streams()
         log.use(log.LogFormat.JSON if ctx.meta["bkctl.json"] else log.LogFormat.TEXT)
-        log.keep_in(None)
+        log.set_log_file(None)
         naming.use(None)
         redaction.use(False)
         with private_files(), error_boundary():
@@ -197,12 +197,12 @@ class BkctlCommand(TyperCommand):
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the command's options and arguments, with fast value parsing enabled."""
-        return list(map(understand, super().get_params(ctx)))
+        return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the words that follow the command name in the usage line."""
         arguments = (each for each in self.params if each.param_type_name == "argument")
-        return ["[OPTIONS]", *map(written_argument, arguments)]
+        return ["[OPTIONS]", *map(argument_metavar, arguments)]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write the text of --help or --help-all."""
@@ -210,13 +210,13 @@ class BkctlCommand(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, with hooks and metrics if it is listed in `WATCHED`."""
-        warn_of_variables(self)
+        warn_about_misspelled_variables(self)
         try:
             if self.name not in WATCHED:
                 return super().invoke(ctx)
-            from bkctl.commands.runtime.command_reporting import watched_over
+            from bkctl.commands.runtime.command_reporting import reporting_outcome
 
-            with watched_over(ctx):
+            with reporting_outcome(ctx):
                 return super().invoke(ctx)
         except BaseException as e:
             quiet.end(went_well=exit_code_of(e) == 0)
@@ -241,7 +241,7 @@ class BkctlCommand(TyperCommand):
         except typer.TyperException:
             # No option callback has run yet, so the log file is not open.
             if log_file:
-                log.keep_in(Path(log_file))
+                log.set_log_file(Path(log_file))
             raise
 
 
@@ -283,9 +283,9 @@ def error_boundary() -> Iterator[None]:
         _flush_or_discard_stdout()
         raise typer.Exit(1) from None
     except OSError as e:
-        is_output = not e.filename and e.errno not in LACKING - {errno.ENOSPC}
+        is_output = not e.filename and e.errno not in SHORTAGE_ERRNOS - {errno.ENOSPC}
         _log_error(
-            e, f"cannot write the output: {e.strerror or e}" if is_output else what_failed(e)
+            e, f"cannot write the output: {e.strerror or e}" if is_output else describe_failure(e)
         )
         _flush_or_discard_stdout()
         raise typer.Exit(1) from None
@@ -295,9 +295,9 @@ def error_boundary() -> Iterator[None]:
     except typer.TyperException as e:
         _exit_with_usage_error(e, is_json=log.is_json())
     except Exception as e:
-        if (want := starved(e)) is None:
+        if (want := shortage_from_error(e)) is None:
             raise
-        _log_error(e, what_failed(want))
+        _log_error(e, describe_failure(want))
         raise typer.Exit(1) from None
 
 

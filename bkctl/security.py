@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 if TYPE_CHECKING:
     import ssl
@@ -80,14 +80,14 @@ def _read(name: str, path: Path | None) -> bytes | None:
     try:
         return read_small(path, _MAX_PEM)
     except OSError as e:
-        raise UsageError(f"{name} {path}: cannot be read ({reason_of(e)})") from None
+        raise UsageError(f"{name} {path}: cannot be read ({os_error_reason(e)})") from None
 
 
 def tls_problem(error: BaseException) -> str | None:
     """Return an explanation with a remedy if a TLS failure caused `error`, otherwise None."""
     import ssl
 
-    for each in errors_behind(error):
+    for each in wrapped_errors(error):
         if isinstance(each, ssl.SSLEOFError):
             return (
                 "the server closed the TLS connection; it may require a different client "
@@ -98,7 +98,7 @@ def tls_problem(error: BaseException) -> str | None:
     return None
 
 
-def errors_behind(error: BaseException) -> Iterator[BaseException]:
+def wrapped_errors(error: BaseException) -> Iterator[BaseException]:
     """Yield `error` and every exception that it wraps, directly or indirectly."""
     pending: list[object] = [error]
     for each in pending:  # the list grows during the loop

@@ -24,12 +24,12 @@ from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.range_progress import Span, by_view, keys_span, left_of, span_of
+from bkctl.backup.model.range_progress import Span, by_view, keys_span, span_of, subtract_spans
 from bkctl.backup.plan.build_plan import plan_reads
-from bkctl.backup.plan.damaged_store import SUFFIX, give_up, hide
-from bkctl.backup.plan.open_stores import Opened, open_request
-from bkctl.backup.plan.replan import plan_and_check, wanted_by
-from bkctl.backup.plan.tidb_safe_point import refuse_collected
+from bkctl.backup.plan.damaged_store import SUFFIX, hide, retry_without_corrupt_keys
+from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.replan import build_plan_input, plan_and_check
+from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.backup.worker.messages import BackupTask
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores
@@ -62,7 +62,7 @@ def run_plan(
     job.stores.rest()
     with staging_folder(job.storage, job.staging_name, request.source.work_dir) as staging:
         task = specify(_build_task(job, read, staging))
-        left = left_of(read.ranges, claimed.spans(scope.has_plain_keys))
+        left = subtract_spans(read.ranges, claimed.spans(scope.has_plain_keys))
         ranges = _balance_ranges(left, read, job, context)
         lost = [keys_span(each.keys, scope.has_plain_keys) for each in read.lost]
         if lost:
@@ -72,7 +72,7 @@ def run_plan(
         result = _retry_locked_ranges(result, job, _RangeRetry(job, task, context, lost), context)
         if request.source.salvages and job.name.endswith(SUFFIX):
             again = partial(_run, job, task, context=context)
-            result = give_up(result, again, with_locked=request.resolve_locks)
+            result = retry_without_corrupt_keys(result, again, with_locked=request.resolve_locks)
         context.executor.dismiss()
     result.failures += read.refused
     return result
@@ -174,7 +174,9 @@ def _prepare_lock_resolution(
     if home is None and stores.is_final:
         home = stores.regions
     routes = (
-        None if home is None else list(left_of(_routes(home, job.request.allow_minority), lost))
+        None
+        if home is None
+        else list(subtract_spans(_routes(home, job.request.allow_minority), lost))
     )
     return context.executor.route_locks(task, ranges, stores, routes)
 
@@ -257,14 +259,14 @@ class _RangeRetry(Struct, frozen=True):
 
     def __call__(self, ranges: list[BackupRange]) -> RunResult:
         job, cancelled, executor = self.job, self.context.is_cancelled, self.context.executor
-        with Opened(partial(open_request, job.request, executor, cancelled)) as opened:
+        with RenewableStores(partial(open_request, job.request, executor, cancelled)) as opened:
             try:
-                refuse_collected(job.request, job.scope, opened.stores)
+                check_stored_safe_point(job.request, job.scope, opened.stores)
             except UsageError as e:
                 # The GC safe point passed the backup timestamp during the wait for locks.
                 return RunResult(failures=[RangeFailure(each, "other", str(e)) for each in ranges])
             found = plan_and_check(
-                opened, wanted_by(job.request, job.scope, job.store_id, cancelled)
+                opened, build_plan_input(job.request, job.scope, job.store_id, cancelled)
             )
             job = replace(job, stores=opened.stores, reads_all=True)
             read = plan_reads(job, found, executor.find_changes)

@@ -24,19 +24,19 @@ from bkctl.backup.dispatch.local_executor import backup_workers
 from bkctl.backup.finalize.br_schemas import with_schemas
 from bkctl.backup.finalize.recovery_point import (
     is_clock_behind,
-    is_end_proven,
-    is_older,
-    with_states,
+    is_complete_at_end_ts,
+    is_older_than_base,
+    with_store_states,
 )
-from bkctl.backup.finalize.report import lineages_of, make_meta, make_report, refusal_report
+from bkctl.backup.finalize.report import capture_lineages, make_meta, make_report, refusal_report
 from bkctl.backup.finalize.resume import (
     BY_TABLE,
-    begun_by_table,
+    build_resume_settings,
     check_same_settings,
     claim_info,
     keep_finished,
-    settings_of,
-    was_any_put_back,
+    was_any_store_reverted,
+    was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
 from bkctl.backup.incremental.base_selection import (
@@ -48,18 +48,21 @@ from bkctl.backup.incremental.base_selection import (
     find_unfinished,
     with_reached,
 )
-from bkctl.backup.incremental.timestamp_eligibility import RAW, prove
+from bkctl.backup.incremental.timestamp_eligibility import (
+    RAWKV_INELIGIBLE,
+    find_timestamp_eligible_keys,
+)
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.range_progress import count_whole, span_of
+from bkctl.backup.model.range_progress import count_completed, span_of
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import CheckedPlan, plan_reads
-from bkctl.backup.plan.damaged_store import SUFFIX, lost_settings, take_losses
-from bkctl.backup.plan.open_stores import Opened, open_request
-from bkctl.backup.plan.replan import plan_and_check, wanted_by
-from bkctl.backup.plan.schema_lookup import peek_schemas
-from bkctl.backup.plan.tidb_safe_point import point_to_ask
+from bkctl.backup.plan.damaged_store import SUFFIX, find_corruption_losses, lost_settings
+from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.replan import build_plan_input, plan_and_check
+from bkctl.backup.plan.schema_lookup import open_store_schemas
+from bkctl.backup.plan.tidb_safe_point import fallback_safe_point
 from bkctl.cluster.stores import Stores
 from bkctl.codec.tso import format_ts
 from bkctl.errors import StorageError
@@ -116,19 +119,19 @@ def take_backup(
     if request.cipher is not None:
         refuse_work_dir_in(request.storage.path, request.source.work_dir)
     with (
-        Opened(partial(open_request, request, executor, is_cancelled, notify)) as opened,
+        RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened,
         _open_repository(request, opened.stores, context) as (storage, lock),
         request.gc_hold or contextlib.nullcontext(),
     ):
         ident, store_id = opened.stores.ident, _store_id(request, opened.stores)
         requested_scope = _with_named_keys(request, opened, store_id, context)
         scope = requested_scope.checked_of(ident.api_version, opened.stores.path)
-        found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
+        found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
         # Inspect the final store snapshot, so that the findings apply to the data that is read.
         job = _prepare_job(request, scope, opened.stores, storage, started_at, notify)
         if request.tables is not None:
             job = structs.replace(job, scope=_limit_scope_to_tables(job, found, context))
-        found, lost = take_losses(job, found, is_cancelled)
+        found, lost = find_corruption_losses(job, found, is_cancelled)
         read = plan_reads(job, found, executor.find_changes, lost)
         if read.lost and not job.name.endswith(SUFFIX):
             job = structs.replace(job, name=job.name + SUFFIX)
@@ -136,14 +139,16 @@ def take_backup(
             return refusal_report(job, read)
         if read.refused and read.ranges:
             notify(_describe_refused_ranges(read))
-        read, claimed = _claim(job, with_states(job, read), notify)
+        read, claimed = _claim(job, with_store_states(job, read), notify)
         result = run_plan(job, read, claimed, context)
         if is_clock_behind(job, result.newest_ts):
             notify(_CLOCK_IS_BEHIND)
-        elif not (job.base.name or is_end_proven(job, result.newest_ts)):
-            subject = subject_of(request, job.scope, job.stores.ident.cluster_id, job.store_id)
+        elif not (job.base.name or is_complete_at_end_ts(job, result.newest_ts)):
+            subject = build_backup_identity(
+                request, job.scope, job.stores.ident.cluster_id, job.store_id
+            )
             job = structs.replace(job, base=with_reached(storage, subject, job.base))
-        report = structs.replace(sum_up(job, read, claimed, result), pace=notes.pace)
+        report = structs.replace(summarize_run(job, read, claimed, result), pace=notes.pace)
         return _publish(job, read, claimed, result, report, lock)
 
 
@@ -162,7 +167,7 @@ def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) ->
     """Return the job's scope, limited to the keys of the tables that `--filter` selects."""
     request = job.request
     assert request.tables is not None
-    with peek_schemas(
+    with open_store_schemas(
         job.stores,
         found.regions,
         job.scope.end_ts,
@@ -212,9 +217,9 @@ def _prepare_job(
     back GC if requested.
     """
     store_id = _store_id(request, stores)
-    subject = subject_of(request, scope, stores.ident.cluster_id, store_id)
+    subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
-    if is_older(stores, base):
+    if is_older_than_base(stores, base):
         notify(
             f"{stores.path} has fewer writes than when the newest backup was taken: it is an "
             "older copy, or was recreated; the missing writes remain in the earlier backups, and "
@@ -228,10 +233,14 @@ def _prepare_job(
             name = unfinished.name
             scope = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
         resumes = bool(name)
-    stored_point = point_to_ask(request, scope, stores)
-    gc_risk = keep_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
+    stored_point = fallback_safe_point(request, scope, stores)
+    gc_risk = protect_from_gc(request, scope, stores.ident.cluster_id, base, stored_point)
     if base.name and not scope.has_plain_keys:
-        eligibility = RAW if scope.is_raw else prove(base, stores, gc_risk)
+        eligibility = (
+            RAWKV_INELIGIBLE
+            if scope.is_raw
+            else find_timestamp_eligible_keys(base, stores, gc_risk)
+        )
         base = structs.replace(base, whole=eligibility.keys, doubt=eligibility.reason)
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
@@ -249,7 +258,7 @@ def _prepare_job(
     )
 
 
-def subject_of(
+def build_backup_identity(
     request: BackupRequest, scope: Scope, cluster_id: int, store_id: int
 ) -> BackupIdentity:
     """Return the identity used to find earlier backups of the same data.
@@ -303,7 +312,7 @@ def _base_of_window(
     return base
 
 
-def keep_from_gc(
+def protect_from_gc(
     request: BackupRequest,
     scope: Scope,
     cluster_id: int,
@@ -347,8 +356,8 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
     request = job.request
     backup_dir = BackupDir(job.storage, job.name)
     if job.resumes:
-        read = structs.replace(read, has_schemas=begun_by_table(backup_dir, request.schemas))
-    settings = settings_of(
+        read = structs.replace(read, has_schemas=was_started_by_table(backup_dir, request.schemas))
+    settings = build_resume_settings(
         request, job.scope, job.stores.ident.cluster_id, job.store_id, job.base.name
     )
     if read.has_schemas:
@@ -356,11 +365,11 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
     if read.lost:
         settings |= lost_settings(read.lost)
     if not job.resumes:
-        lineages = lineages_of(job)
+        lineages = capture_lineages(job)
         backup_dir.claim(claim_info("backup", settings, lineages, store=str(job.stores.path)))
         return read, Claimed(backup_dir, [], lineages)
     check_same_settings(backup_dir, settings)
-    was_reverted = was_any_put_back(backup_dir.read_claim(), job.stores)
+    was_reverted = was_any_store_reverted(backup_dir.read_claim(), job.stores)
     if was_reverted:
         notify(
             f"{job.stores.path} was replaced with an older copy after backup {job.name} started, "
@@ -374,10 +383,10 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
         replica_statuses=job.stores.replica_statuses,
         written_at=max(source.written_at for source in job.stores.sources),
     )
-    return read, Claimed(backup_dir, finished, () if finished else lineages_of(job))
+    return read, Claimed(backup_dir, finished, () if finished else capture_lineages(job))
 
 
-def sum_up(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
+def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
     """Return the report for this run and the earlier runs that it resumed.
 
     The checkpointed ranges of the earlier runs are added to `result` in place.
@@ -394,8 +403,8 @@ def sum_up(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Rep
         if record.is_unchanged:
             result.unchanged.append(KeyRange(record.start_key, record.end_key))
     # Count the plan's ranges, each of which may have been backed up in several pieces.
-    resumed = count_whole(ranges, done)
-    result.done = count_whole(ranges, [*done, *map(span_of, result.done_ranges)])
+    resumed = count_completed(ranges, done)
+    result.done = count_completed(ranges, [*done, *map(span_of, result.done_ranges)])
     newest = (record.newest_ts for record in claimed.finished)
     result.newest_ts = max((result.newest_ts, *newest))
     return make_report(job, read, result, resumed)
@@ -439,14 +448,14 @@ def _publish(
 
 
 def _with_named_keys(
-    request: BackupRequest, opened: Opened, store_id: int, context: RunContext
+    request: BackupRequest, opened: RenewableStores, store_id: int, context: RunContext
 ) -> Scope:
-    """Return the scope with table names resolved to keys; raise the errors of `peek_schemas`."""
+    """Return the scope with table names resolved to keys; raise the errors of `open_store_schemas`."""
     if request.read_window is None:
         return request.scope
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)
-    found = plan_and_check(opened, wanted_by(request, scope, store_id, context.is_cancelled))
-    with peek_schemas(
+    found = plan_and_check(opened, build_plan_input(request, scope, store_id, context.is_cancelled))
+    with open_store_schemas(
         opened.stores,
         found.regions,
         scope.end_ts,

@@ -150,7 +150,7 @@ class LocalStores(Stores):
         is_led = chooses or len(options) > 1
         self.own: tuple[RaftSource, ...] = ()
         try:
-            for each in options_of(options):
+            for each in combined_store_options(options):
                 self.sources = self.own = (
                     *self.own,
                     RaftSource(each, is_cancelled, is_led=is_led),
@@ -176,7 +176,7 @@ class LocalStores(Stores):
             source.finish_opening()
 
 
-def options_of(options: Sequence[SourceOptions]) -> list[SourceOptions]:
+def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptions]:
     """Return the options for opening stores together: several stores apply only committed entries.
 
     Replica selection decides about the rest. Raise UsageError if several stores are combined with

@@ -23,7 +23,7 @@ _PART = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*([A-Za-z]+)\s*", re.ASCII)
 
 def parse_duration(text: str) -> int:
     """Parse a duration into seconds, rounded down. Raises UsageError if it is invalid."""
-    if (found := milliseconds_in(text)) is None:
+    if (found := parse_duration_ms(text)) is None:
         raise UsageError(
             f"{text[:40]!a} is not a valid duration; write 30d, 36h, 90m or 1h30m (units: s, m, "
             "h, d, w)"
@@ -31,7 +31,7 @@ def parse_duration(text: str) -> int:
     return found // 1000
 
 
-def milliseconds_in(text: str) -> int | None:
+def parse_duration_ms(text: str) -> int | None:
     """Parse a duration into milliseconds, or return None if it is invalid.
 
     Larger units must come first, and each unit may appear only once.

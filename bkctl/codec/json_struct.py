@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta, structs
 
-from bkctl.codec.json_text import MAX_VALUES, RawList, TooMuchError, loads, read_members
+from bkctl.codec.json_text import MAX_VALUES, JsonLimitError, RawList, loads, read_members
 from bkctl.codec.stream import ByteStream, read_bytes
 from bkctl.errors import CorruptionError
 
@@ -117,7 +117,7 @@ def read_struct(
         why = str(e).replace("$[0]", "$[...]")[:_MAX_WHY]
         raise CorruptionError(f"{source}: field {name} is corrupt ({why})") from None
     except ValueError as e:
-        why = f" ({e})" if isinstance(e, TooMuchError) else ""
+        why = f" ({e})" if isinstance(e, JsonLimitError) else ""
         raise CorruptionError(
             f"{source}: not readable as JSON{why}; the report is corrupt"
         ) from None

@@ -29,7 +29,7 @@ _TOKEN = re.compile(_STRING + rb'|[{}\[\],:"]', re.DOTALL)
 _SPACE = b" \t\r\n"
 
 
-class TooMuchError(ValueError):
+class JsonLimitError(ValueError):
     """A JSON document exceeds a limit on size, number of values or nesting depth."""
 
 
@@ -37,11 +37,13 @@ def loads(data: bytes, most: int = MAX_VALUES) -> object:
     """Parse a JSON document that has at most `most` values and at most as many keys."""
     values = sum(map(data.count, (b",", b"[", b"{")))
     if values > most:
-        raise TooMuchError(f"the JSON document has {values} values, more than the limit of {most}")
+        raise JsonLimitError(
+            f"the JSON document has {values} values, more than the limit of {most}"
+        )
     try:
         value: object = _DECODER.decode(data.decode(json.detect_encoding(data), "surrogatepass"))
     except RecursionError:
-        raise TooMuchError("the JSON document is nested far too deeply") from None
+        raise JsonLimitError("the JSON document is nested far too deeply") from None
     return value
 
 
@@ -101,7 +103,7 @@ def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, obj
     else:
         for count in itertools.count(1):
             if count > _MAX_MEMBERS:
-                raise TooMuchError(f"the JSON object has more than {_MAX_MEMBERS} members")
+                raise JsonLimitError(f"the JSON object has more than {_MAX_MEMBERS} members")
             key = loads(text.value())
             if not isinstance(key, str):
                 raise ValueError("a JSON member name is not a string")
@@ -132,7 +134,7 @@ def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
         if is_kept:
             kept.append(written)
             if len(kept) > entries:
-                raise TooMuchError(
+                raise JsonLimitError(
                     f"the JSON document's lists have more than {MAX_ENTRIES} entries"
                 )
         if text.expect(b",]") == b"]":
@@ -170,7 +172,7 @@ class _Text:
         end = flat.end() if flat is not None else self._end_of_value()
         start, self._at = self._at, end
         if end - start > _MAX_SCALAR_BYTES:
-            raise TooMuchError(f"a JSON value of {end - start} bytes is too long")
+            raise JsonLimitError(f"a JSON value of {end - start} bytes is too long")
         return self._data[start:end].rstrip(_SPACE)
 
     def _end_of_value(self) -> int:
@@ -179,7 +181,7 @@ class _Text:
             token = _TOKEN.search(self._data, at)
             if token is None or token.group() == b'"':
                 if len(self._data) - self._at > _MAX_SCALAR_BYTES:
-                    raise TooMuchError("a JSON value is too long")
+                    raise JsonLimitError("a JSON value is too long")
                 value_start, searched = self._at, at
                 if not self._read_more():
                     return len(self._data)
@@ -189,7 +191,7 @@ class _Text:
             if found in (b"{", b"["):
                 depth += 1
                 if depth > _MAX_DEPTH:
-                    raise TooMuchError("the JSON document is nested far too deeply")
+                    raise JsonLimitError("the JSON document is nested far too deeply")
             elif found in (b"}", b"]"):
                 depth -= 1
                 if depth <= 0:

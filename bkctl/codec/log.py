@@ -64,7 +64,7 @@ class LogRecord(Struct, frozen=True):
     end: int
 
 
-def blocks_of(content: bytes) -> Iterator[bytes]:
+def split_into_blocks(content: bytes) -> Iterator[bytes]:
     """Split a log's content into blocks of BLOCK_SIZE bytes."""
     for start in range(0, len(content), BLOCK_SIZE):
         yield content[start : start + BLOCK_SIZE]
@@ -77,7 +77,7 @@ def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[byt
     """
     for start in range(0, size, _CHUNK):
         chunk = read_at(start, min(_CHUNK, size - start))
-        yield from blocks_of(chunk)
+        yield from split_into_blocks(chunk)
         if len(chunk) < min(_CHUNK, size - start):
             return
 

@@ -94,7 +94,7 @@ class StoredBlocks(Struct, frozen=True):
         return StoredBlocks(blocks, firsts[index], self.counts[index])
 
 
-def together(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
+def combine_blocks(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
     """Combine several block lists of the same batch in row order; return None if all are None."""
     present = [part for part in parts if part is not None]
     if len(present) < 2:

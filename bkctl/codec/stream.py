@@ -74,7 +74,7 @@ class ByteStream:
         number, self._at = decode_uvarint(self._piece, self._at)
         return number
 
-    def read_on(self) -> None:
+    def read_to_end(self) -> None:
         """Read the rest of the stream, so that `on_chunk` receives all of it."""
         self.skip(self.end - self.position)
 

@@ -9,7 +9,7 @@ import re
 import time
 from datetime import datetime, timedelta, timezone
 
-from bkctl.codec.duration import milliseconds_in
+from bkctl.codec.duration import parse_duration_ms
 from bkctl.errors import UsageError
 
 LOGICAL_BITS = 18
@@ -78,13 +78,13 @@ def format_ts(ts: int) -> str:
     return f"{text}, logical {logical(ts)}" if logical(ts) else text
 
 
-def is_by_clock(text: str) -> bool:
+def is_relative_timestamp(text: str) -> bool:
     """Return whether a timestamp is relative to the current time, like `now` or `-15m`."""
     text = text.strip()
     return text.lower() == "now" or _parse_relative_ms(text) is not None
 
 
-def is_ahead(ts: int, now: float) -> bool:
+def is_in_future(ts: int, now: float) -> bool:
     """Return whether a TSO is later than `now` (Unix seconds) by more than clock skew explains."""
     return physical_ms(ts) > (now + _CLOCKS_DIFFER) * 1000
 
@@ -134,7 +134,7 @@ def _parse_integer(text: str) -> int:
 def _parse_relative_ms(text: str) -> int | None:
     """Return the milliseconds in a relative time such as `-15m`, or None for other text."""
     ago = _AGO.fullmatch(text)
-    return None if ago is None else milliseconds_in(ago[1])
+    return None if ago is None else parse_duration_ms(ago[1])
 
 
 def _parse_time(text: str, match: re.Match[str]) -> int:

@@ -36,9 +36,9 @@ from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.storage.base import side_by_side
+from bkctl.storage.base import map_concurrently
 from bkctl.tidb.tablecodec import META, META_END, table_of
-from bkctl.tidb.values.decode_column import MOMENTS, WHOLE
+from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
 
 _NUMBER = re.compile(r"\.(\d{9})(?:\d{4,})?\.\w+(?:\.\w+)?$")
@@ -221,7 +221,7 @@ def _describe_widened(table: ExportedTable, columns: Iterable[int]) -> str:
             continue
         if each.type.kind in MOMENTS:
             why = "as text (because of dates such as 0000-00-00)"
-        elif each.type.kind in WHOLE:
+        elif each.type.kind in INTEGER_TYPES:
             why = "as 64-bit integers (because of values outside the column's range)"
         else:
             why = "as bytes (because of text that is not valid UTF-8)"
@@ -313,7 +313,7 @@ def _finish(
     if pairs is not None and any(file.cf == pairs.stem for file in files):
         schemas.add_pairs(pairs)
     texts = schemas.texts | load_files(request, schemas, files)
-    side_by_side(lambda each: destination.write(*each), texts.items())
+    map_concurrently(lambda each: destination.write(*each), texts.items())
     named += texts
     destination.finish(_metadata(report, started_at), named)
     return replace(report, damaged=damaged)

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.trees import OPEN_FOLDER, empty_folder, opened_folder, remove_tree
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 _OWNER = "owner"
 # Do not follow a symbolic link, and do not block on a named pipe.
@@ -38,13 +38,13 @@ _HOUR = 3600
 
 
 @contextlib.contextmanager
-def making_files(place: Path) -> Iterator[None]:
+def temp_file_errors(place: Path) -> Iterator[None]:
     """Convert an OSError in the block to a StorageError about temporary files in `place`."""
     try:
         yield
     except OSError as e:
         raise StorageError(
-            f"cannot create temporary files in {e.filename or place}: {reason_of(e)}. Set "
+            f"cannot create temporary files in {e.filename or place}: {os_error_reason(e)}. Set "
             "--work-dir or TMPDIR to a writable directory with free space"
         ) from None
 
@@ -56,7 +56,7 @@ class PrivateFolder:
         self,
         prefix: str,
         base: Path | None = None,
-        making: Callable[[Path], AbstractContextManager[None]] = making_files,
+        making: Callable[[Path], AbstractContextManager[None]] = temp_file_errors,
         *,
         kept: str = "",
     ) -> None:

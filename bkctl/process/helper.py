@@ -18,7 +18,7 @@ from typing import Any
 from bkctl.errors import BkctlError, CancelledError, WorkerDiedError
 from bkctl.process import processes
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
-from bkctl.process.shortage import starved, what_failed
+from bkctl.process.shortage import describe_failure, shortage_from_error
 
 Handler = Callable[[Any], Iterable[Any]]
 """Yields the answers to a request; any exception other than BkctlError counts as a crash."""
@@ -94,7 +94,7 @@ class Helper:
             if code == -SIGTERM and self._is_cancelled():
                 # A signal sent to all processes of the run also terminates this one.
                 raise CancelledError(0) from None
-            ending = processes.ending_of(code)
+            ending = processes.describe_exit(code)
             raise HelperDiedError(ending.how, is_crash=ending.is_crash) from None
         finally:
             if not ended:
@@ -174,9 +174,9 @@ def _serve(connection: Connection, make: Callable[[], Handler]) -> None:
     try:
         handler = make()
     except Exception as e:
-        if (shortage := starved(e)) is None:
+        if (shortage := shortage_from_error(e)) is None:
             raise
-        handler = _failing_handler(BkctlError(what_failed(shortage)))
+        handler = _failing_handler(BkctlError(describe_failure(shortage)))
     while True:
         try:
             (request,) = connection.recv()
@@ -189,6 +189,6 @@ def _serve(connection: Connection, make: Callable[[], Handler]) -> None:
         except BkctlError as e:
             connection.send((_ERROR, e))
         except Exception as e:
-            if (shortage := starved(e)) is None:
+            if (shortage := shortage_from_error(e)) is None:
                 raise
-            connection.send((_ERROR, BkctlError(what_failed(shortage))))
+            connection.send((_ERROR, BkctlError(describe_failure(shortage))))

@@ -61,7 +61,7 @@ def unsettle() -> None:
     _waiting.clear()
 
 
-def deafen() -> None:
+def ignore_signals() -> None:
     """Ignore termination signals for the rest of the process's life.
 
     Python removes its own handlers during shutdown, when a signal could still kill the process.

@@ -25,9 +25,9 @@ from typing import Any, NamedTuple
 from bkctl.process.shortage import (
     NoThreadError,
     can_start_threads,
+    describe_failure,
     is_memory_limited,
-    starved,
-    what_failed,
+    shortage_from_error,
 )
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -95,7 +95,7 @@ def _exit_on_shortage(error: BaseException | None) -> None:
     """Exit immediately if `error` is a memory or thread shortage; cleanup would
     only fail noisily.
     """
-    if error is not None and (shortage := starved(error)) is not None:
+    if error is not None and (shortage := shortage_from_error(error)) is not None:
         os._exit(_NO_THREAD if isinstance(shortage, NoThreadError) else _NO_MEMORY)
 
 
@@ -164,17 +164,17 @@ class ProcessExit(NamedTuple):
     is_crash: bool
 
 
-def ending_of(exitcode: int | None) -> ProcessExit:
+def describe_exit(exitcode: int | None) -> ProcessExit:
     """Describe how a process exited, from its `multiprocessing` exit code."""
     if exitcode in _SHORTAGES:
-        return ProcessExit(what_failed(_SHORTAGES[exitcode]), is_crash=False)
+        return ProcessExit(describe_failure(_SHORTAGES[exitcode]), is_crash=False)
     known = {member.value: member.name for member in signal.Signals}
     if exitcode is None or exitcode >= 0:
         how = f"exit code {exitcode}"
     else:
         how = f"killed by {known.get(-exitcode, -exitcode)}"
     if exitcode in _ABORTS and (shortage := _likely_shortage()) is not None:
-        return ProcessExit(f"{how}, possibly because {what_failed(shortage)}", is_crash=False)
+        return ProcessExit(f"{how}, possibly because {describe_failure(shortage)}", is_crash=False)
     if exitcode == -signal.SIGKILL:
         how += ", out of memory or killed by hand"
     return ProcessExit(how, is_crash=-(exitcode or 0) in _CRASHES)

@@ -11,7 +11,7 @@ import os
 import resource
 import threading
 
-LACKING = frozenset(
+SHORTAGE_ERRNOS = frozenset(
     {
         errno.ENOSPC,
         errno.EDQUOT,
@@ -42,7 +42,7 @@ class NoThreadError(OSError):
         super().__init__(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
 
-def starved(error: BaseException) -> MemoryError | NoThreadError | None:
+def shortage_from_error(error: BaseException) -> MemoryError | NoThreadError | None:
     """Return the memory or thread shortage that an exception indicates, or None."""
     if isinstance(error, (MemoryError, NoThreadError)):
         return error
@@ -54,7 +54,7 @@ def starved(error: BaseException) -> MemoryError | NoThreadError | None:
     return MemoryError() if any(each in message for each in _OUT_OF_MEMORY) else None
 
 
-def what_failed(error: OSError | MemoryError | RecursionError) -> str:
+def describe_failure(error: OSError | MemoryError | RecursionError) -> str:
     """Describe an error in one line: the exhausted resource and a remedy, or
     the system's message.
     """
@@ -64,35 +64,37 @@ def what_failed(error: OSError | MemoryError | RecursionError) -> str:
             "reduce --jobs"
         )
     number = error.errno or 0
-    if number in LACKING:
+    if number in SHORTAGE_ERRNOS:
         where = f"{error.filename}: " if error.filename else ""
         return f"{where}{_describe_shortage(number)}"
     return f"{error.filename}: {error.strerror}" if error.filename else str(error)
 
 
-def reason_of(error: OSError) -> str:
+def os_error_reason(error: OSError) -> str:
     """Return the cause of an OSError without the file name, for messages that already name the
     file.
     """
     return (
-        _describe_shortage(error.errno) if error.errno in LACKING else error.strerror or str(error)
+        _describe_shortage(error.errno)
+        if error.errno in SHORTAGE_ERRNOS
+        else error.strerror or str(error)
     )
 
 
-def advice_on(error: OSError) -> str:
-    """Return the remedy to append to a write error, or "" if `reason_of` already includes one."""
-    return "" if error.errno in LACKING else "; check the file and directory permissions"
+def write_error_advice(error: OSError) -> str:
+    """Return the remedy to append to a write error, or "" if `os_error_reason` already includes one."""
+    return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
 
 def unreadable(path: object, error: OSError) -> str:
     """Return the error message for an unreadable store file, with the cause and a remedy."""
     advice = "; run bkctl as the user that TiKV runs as" if error.errno in _DENIED else ""
-    return f"{path}: cannot be read ({reason_of(error)}){advice}"
+    return f"{path}: cannot be read ({os_error_reason(error)}){advice}"
 
 
-def lack_in(text: str) -> str:
+def shortage_in_message(text: str) -> str:
     """Describe the exhausted resource that a library's error text mentions, or return ""."""
-    found = (number for number in LACKING - {errno.EAGAIN} if os.strerror(number) in text)
+    found = (number for number in SHORTAGE_ERRNOS - {errno.EAGAIN} if os.strerror(number) in text)
     return next(map(_describe_shortage, found), "")
 
 

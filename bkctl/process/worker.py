@@ -121,7 +121,7 @@ class Worker:
     @property
     def death(self) -> str:
         """A description of how the process exited and what it was reading at the time."""
-        how = self.killed_for or processes.ending_of(self.process.exitcode).how
+        how = self.killed_for or processes.describe_exit(self.process.exitcode).how
         at_hand = self.heartbeat.at_hand
         return f"{how} (while reading {at_hand})" if at_hand else how
 

@@ -52,7 +52,9 @@ def find_mismatches(
             continue
         has_records = True
         planned = unchecked.pop(region_id, None)
-        if planned is not None and (problem := contradiction(planned[0].region, value, store_id)):
+        if planned is not None and (
+            problem := find_contradiction(planned[0].region, value, store_id)
+        ):
             found += (Mismatch(brange, *problem) for brange in planned)
     if has_records:
         message = "this store has no such Region; fetch the Region map again from PD"
@@ -61,7 +63,9 @@ def find_mismatches(
     return sorted(found, key=lambda mismatch: mismatch.backup_range.start_key)
 
 
-def contradiction(expected: Region, value: bytes, store_id: int | None) -> tuple[str, str] | None:
+def find_contradiction(
+    expected: Region, value: bytes, store_id: int | None
+) -> tuple[str, str] | None:
     """Compare a Region from the Region map with the store's record of it, `value`.
 
     Return the error kind and message if the Region must not be read from this store, else None.

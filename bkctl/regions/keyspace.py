@@ -10,7 +10,7 @@ from __future__ import annotations
 MAX_KEYSPACE_ID = (1 << 24) - 1
 
 
-def keyspace_window(
+def keyspace_key_range(
     keyspace: int, start: bytes, end: bytes, *, is_raw: bool
 ) -> tuple[bytes, bytes]:
     """Return the raw key range for [start, end) within a keyspace; an empty key means unbounded."""

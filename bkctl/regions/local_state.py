@@ -95,11 +95,11 @@ def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region
         if region.id != region_id:
             raise CorruptionError(f"the record describes Region {region.id} instead")
     except CorruptionError as e:
-        raise damaged_record(region_id, e) from None
+        raise corrupt_record_error(region_id, e) from None
     return state, region
 
 
-def damaged_record(region_id: int, error: CorruptionError) -> CorruptionError:
+def corrupt_record_error(region_id: int, error: CorruptionError) -> CorruptionError:
     """Return a CorruptionError that adds the Region ID and the record's key to `error`."""
     key = region_state_key(region_id).hex().upper()
     return CorruptionError(

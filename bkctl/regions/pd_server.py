@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import UsageError
-from bkctl.security import Tls, errors_behind, tls_problem, try_tls
+from bkctl.security import Tls, tls_problem, try_tls, wrapped_errors
 
 if TYPE_CHECKING:
     import requests
@@ -152,7 +152,7 @@ def _describe_connection_error(error: Exception) -> str:
     """Describe why a request got no response, using the operating system's
     message if there is one.
     """
-    for each in errors_behind(error):
+    for each in wrapped_errors(error):
         if isinstance(each, ConnectionResetError):
             return (
                 "the server reset the connection; if the cluster uses TLS, start the address "

@@ -27,7 +27,7 @@ from dataclasses import replace
 from msgspec import Struct, structs
 
 from bkctl.errors import CorruptionError
-from bkctl.regions.check import contradiction
+from bkctl.regions.check import find_contradiction
 from bkctl.regions.local_state import PeerState, parse_region_record, parse_region_state_key
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import RegionMap, is_before_end
@@ -92,7 +92,7 @@ def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_i
 
 
 def _is_contradicted(region: Region, value: bytes | None, store_id: int) -> bool:
-    return value is None or contradiction(region, value, store_id) is not None
+    return value is None or find_contradiction(region, value, store_id) is not None
 
 
 def _normal_voter_regions(

@@ -16,7 +16,7 @@ from bkctl.maintain.fetch.download import PlannedFile, plan_parts
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import Hole
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.summary import BackupSummary
@@ -134,7 +134,7 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
     usables = [ALL_KEYS] * len(loaded.backups) if chain[0].facts.is_partial else coverage.usable
     for each, usable in zip(loaded.backups, usables, strict=True):
         wanted, is_plain = usable & requested, _has_plain_keys(each)
-        for file in sorted(each.meta.files, key=lambda f: (family_of_file(f), f.start_key)):
+        for file in sorted(each.meta.files, key=lambda f: (file_column_family(f), f.start_key)):
             parts = plan_parts(each.backup_dir, file, wanted, len(files), is_raw=is_plain)
             left_out += not parts
             files += parts

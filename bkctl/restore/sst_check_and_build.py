@@ -21,8 +21,8 @@ from bkctl.maintain.check.file import Finding
 from bkctl.maintain.fetch.download import PlannedFile, ReadyFile
 from bkctl.process import heartbeat
 from bkctl.process.pool import Emitted, JobLost, WorkerPool
-from bkctl.process.shortage import what_failed
-from bkctl.sst.check.validation import check_sound
+from bkctl.process.shortage import describe_failure
+from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
 
@@ -36,7 +36,7 @@ _POLL_SECONDS = 0.5
 PRELOAD = "bkctl.sst.check.validation"
 
 
-class Inspection:
+class SstValidator:
     """A context manager for the workers that validate SST files; `jobs=0` skips validation."""
 
     def __init__(self, jobs: int) -> None:
@@ -51,7 +51,7 @@ class Inspection:
     def __exit__(self, *error: object) -> None:
         self._checks.terminate()
 
-    def look_through(
+    def validate_files(
         self, fetched: Iterable[ReadyFile], on_done: Callable[[PlannedFile], None]
     ) -> list[ReadyFile]:
         """Validate files as they are fetched, and return them in order, corrupt ones with a
@@ -99,7 +99,7 @@ class Inspection:
                     on_done(ready[file.number].planned)
 
 
-class Workshop(Inspection):
+class ValidatingStoreBuilder(SstValidator):
     """The validation workers, together with the subprocess that builds the RocksDB store."""
 
     def __init__(self, jobs: int) -> None:
@@ -139,7 +139,7 @@ def _unsound(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
         name = file.planned.shown_name
         try:
             with FileReader(file.path) as reader:
-                check_sound(reader, name)
+                validate_sst(reader, name)
         except CorruptionError as e:
             yield Finding(name, None, str(e).removeprefix(f"{name}: "))
 
@@ -200,11 +200,11 @@ def _check(file: FetchedFile, advance: Callable[[int], None]) -> Unsound | None:
     heartbeat.note(file.shown_name)
     try:
         with FileReader(file.path) as reader:
-            check_sound(reader, file.shown_name, advance)
+            validate_sst(reader, file.shown_name, advance)
     except CancelledError:
         raise
     except CorruptionError as e:
         return Unsound(file, what=str(e).removeprefix(f"{file.shown_name}: "))
     except (BkctlError, MemoryError) as e:
-        return Unsound(file, error=what_failed(e) if isinstance(e, MemoryError) else str(e))
+        return Unsound(file, error=describe_failure(e) if isinstance(e, MemoryError) else str(e))
     return None

@@ -177,7 +177,7 @@ def folder_parts(prefix: str) -> tuple[str, ...]:
     return tuple(folder.split("/"))
 
 
-def side_by_side(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
+def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
     """Call `call` on each argument, eight at a time in threads, and return the results in order.
 
     Raises the exception of the first call that fails, and cancels the calls that have not started.
@@ -206,7 +206,7 @@ def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
     """Call `read` on each argument and return the results, using threads only if the reads block.
 
     The calls run sequentially until they spend more time waiting than computing, and then continue
-    with `side_by_side`. Reads from the page cache take twice as long in threads, because of
+    with `map_concurrently`. Reads from the page cache take twice as long in threads, because of
     contention.
     """
     results: list[_B] = []
@@ -218,7 +218,7 @@ def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
             time.monotonic() - started_at
             > 2 * (time.thread_time() - cpu_at_start) + _HICCUP_SECONDS
         ):
-            return results + side_by_side(read, remaining)
+            return results + map_concurrently(read, remaining)
     return results
 
 
@@ -406,7 +406,7 @@ class Storage(ABC):
 
     def delete_all(self, names: Iterable[str]) -> None:
         """Delete many objects as `delete` does, concurrently or in batches."""
-        side_by_side(self.delete, names)
+        map_concurrently(self.delete, names)
 
     def close(self) -> None:  # noqa: B027 - closing is optional for a storage that holds nothing
         """Release connections. The storage may be closed twice, but not used afterwards."""

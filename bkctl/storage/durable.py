@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bkctl.process.files.access import FILE_MODE, FOLDER_MODE
-from bkctl.storage.base import TEMPORARY_PREFIX, side_by_side
+from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
 
 OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # O_NONBLOCK: opening a named pipe must not wait for its other end.
@@ -93,7 +93,7 @@ def remove_files(folder: int, names: Sequence[str]) -> bool:
         return False
 
     # Each unlink may wait for a busy file system's journal, so run them concurrently.
-    removed = any(side_by_side(remove, names) if len(names) > 1 else map(remove, names))
+    removed = any(map_concurrently(remove, names) if len(names) > 1 else map(remove, names))
     if removed:
         fsync_directory(folder)
     return removed

@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.process import heartbeat
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -109,7 +109,7 @@ class TokenBucket:
 
     def _failure(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self._limit.state}: cannot use the rate limit's state file ({reason_of(error)}); "
+            f"{self._limit.state}: cannot use the rate limit's state file ({os_error_reason(error)}); "
             "check the temporary directory"
         )
 

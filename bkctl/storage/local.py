@@ -33,8 +33,8 @@ from bkctl.storage.base import (
     failure,
     folder_parts,
     is_temporary,
+    map_concurrently,
     not_found,
-    side_by_side,
 )
 from bkctl.storage.durable import (
     OPEN_DIRECTORY,
@@ -231,7 +231,9 @@ class LocalStorage(Storage):
         names = [f"{folder}/{leaf}" for leaf in files]
         with self._publishing(names[0], f"cannot be saved in {folder}") as (fd, _):
             # The file system can combine concurrent syncs into one write.
-            side_by_side(lambda each: self._sync(*each), zip(names, files.values(), strict=True))
+            map_concurrently(
+                lambda each: self._sync(*each), zip(names, files.values(), strict=True)
+            )
             for name, (leaf, path) in zip(names, files.items(), strict=True):
                 check_name(name)
                 with self._reporting(f"cannot be saved from {path}", name):

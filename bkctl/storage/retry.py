@@ -25,7 +25,7 @@ from bkctl.storage.base import (
     ObjectInfo,
     Storage,
     TransientError,
-    side_by_side,
+    map_concurrently,
 )
 from bkctl.storage.wrapping import WrappedStorage
 
@@ -182,7 +182,7 @@ class RetryStorage(WrappedStorage):
             return
         waiting = iter(names)
         batches = iter(lambda: tuple(islice(waiting, at_once)), ())
-        left = side_by_side(
+        left = map_concurrently(
             lambda batch: self.call("delete", lambda: self._inner.delete_together(batch)), batches
         )
         super().delete_all(chain.from_iterable(left))
@@ -194,7 +194,7 @@ class RetryStorage(WrappedStorage):
             file = {name: files[name]}
             self.call("save_file", lambda: self._inner.save_files(folder, file))
 
-        side_by_side(save, files)
+        map_concurrently(save, files)
 
 
 class _Tries:

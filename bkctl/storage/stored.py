@@ -47,7 +47,7 @@ class StoredObject:
 
     def sha256(self) -> bytes:
         """Return the object's SHA-256, first reading whatever the `whole` stream has not read."""
-        self._stream.read_on()
+        self._stream.read_to_end()
         return self._hash.digest()
 
     def _read_once(self, offset: int, length: int) -> bytes:
@@ -77,7 +77,7 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
             yield stored
         except CorruptionError:
             # The corruption may have happened in transit rather than in the stored object.
-            stored.whole().read_on()
+            stored.whole().read_to_end()
             checked.compare(storage, name)
             raise
         checked.compare(storage, name)

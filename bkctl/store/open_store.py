@@ -29,7 +29,7 @@ from bkctl.store.snapshot.probe_process import (
     Inspector,
     StoreCrashError,
 )
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 # A store's newest writes are only in its WAL, which must be replayed into the snapshot before
@@ -57,10 +57,10 @@ class Replayer:
         Most stores that were shut down cleanly need no subprocess.
         """
 
-    def pinned(self, view: PinnedView) -> None:
+    def pinned(self, view: StoreSnapshot) -> None:
         """Handle the creation of the store snapshot; subclasses snapshot their other logs here."""
 
-    def has_work(self, view: PinnedView) -> bool:
+    def has_work(self, view: StoreSnapshot) -> bool:
         """Return whether the snapshot has any log records to replay."""
         return view.has_wal
 
@@ -298,13 +298,13 @@ class Source:
 
 def _pinned(
     layout: StoreLayout, options: SourceOptions, is_cancelled: Callable[[], bool]
-) -> PinnedView:
+) -> StoreSnapshot:
     how = {"point_in_time": options.point_in_time, "salvages": options.salvages}
     if layout.at_rest is None:
-        return PinnedView(layout, options.work_dir, **how)
-    from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
+        return StoreSnapshot(layout, options.work_dir, **how)
+    from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 
-    return EncryptedView(layout, options.work_dir, is_cancelled, **how)
+    return EncryptedSnapshot(layout, options.work_dir, is_cancelled, **how)
 
 
 def _close_dictionaries(layout: StoreLayout) -> None:

@@ -144,7 +144,10 @@ def test_options_that_do_not_go_together(tmp_path: Path) -> None:
     assert "specify --region-map store, or remove --region-map" in done.stderr
     done = real(tmp_path, stores, "--wal-dir", tmp_path)
     assert done.code == 2
-    assert "--wal-dir applies to a single store and cannot be used with several --against" in done.stderr
+    assert (
+        "--wal-dir applies to a single store and cannot be used with several --against"
+        in done.stderr
+    )
     done = real(tmp_path, [tmp_path / "none*"])
     assert (done.code, "--against" in done.stderr) == (2, True)
 

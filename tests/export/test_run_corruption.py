@@ -60,9 +60,7 @@ def test_a_damaged_file_of_a_store_costs_its_keys_alone(shop: Shop, tmp_path: Pa
     data[len(data) // 2] ^= 1
     file.write_bytes(data)
     at = "--db", store, "--at", shop.second
-    assert (
-        "several stores, remove the corrupt one" in export(tmp_path / "a", *at, code=3).stderr
-    )
+    assert "several stores, remove the corrupt one" in export(tmp_path / "a", *at, code=3).stderr
     done = export(tmp_path / "b", *at, "--skip-damaged", "--json", code=8).document
     assert file.name in done["damaged_rows"][0]
     found, there = tables_in(tmp_path / "b"), shop.tables(shop.second)

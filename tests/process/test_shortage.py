@@ -10,9 +10,15 @@ import threading
 import pytest
 
 from bkctl.process import processes
-from bkctl.process.shortage import NoThreadError, lack_in, reason_of, starved, what_failed
+from bkctl.process.shortage import (
+    NoThreadError,
+    describe_failure,
+    os_error_reason,
+    shortage_from_error,
+    shortage_in_message,
+)
 from bkctl.process.threads import Threads
-from bkctl.storage.base import side_by_side
+from bkctl.storage.base import map_concurrently
 
 
 def lacking(number: int, path: str | None = None) -> OSError:
@@ -34,14 +40,14 @@ def lacking(number: int, path: str | None = None) -> OSError:
 def test_the_systems_errors_are_told(number: int, says: str) -> None:
     error = lacking(number, "/x")
     with pytest.raises(ValueError, match=says):
-        raise ValueError(what_failed(error))
-    assert what_failed(error) == f"/x: {reason_of(error)}"
+        raise ValueError(describe_failure(error))
+    assert describe_failure(error) == f"/x: {os_error_reason(error)}"
 
 
 def test_memory_and_threads_are_told() -> None:
-    assert "not enough memory" in what_failed(MemoryError())
-    assert "no more processes or threads can be started" in what_failed(NoThreadError())
-    assert what_failed(OSError("odd")) == "odd"
+    assert "not enough memory" in describe_failure(MemoryError())
+    assert "no more processes or threads can be started" in describe_failure(NoThreadError())
+    assert describe_failure(OSError("odd")) == "odd"
 
 
 @pytest.mark.parametrize(
@@ -61,7 +67,7 @@ def test_memory_and_threads_are_told() -> None:
 def test_want_of_memory_and_threads_is_known_by_whichever_error(
     error: Exception, want: type[Exception] | None
 ) -> None:
-    found = starved(error)
+    found = shortage_from_error(error)
     assert (None if found is None else type(found)) == want
 
 
@@ -69,24 +75,24 @@ def test_want_of_memory_and_threads_is_known_by_whichever_error(
 def test_an_abort_where_memory_or_threads_are_scarce_proves_no_damage(
     monkeypatch: pytest.MonkeyPatch, code: int, says: str
 ) -> None:
-    how, is_crash = processes.ending_of(code)
+    how, is_crash = processes.describe_exit(code)
     assert (how, is_crash) == (says, code < 0)
     Limit(monkeypatch, 5)
-    how, is_crash = processes.ending_of(code)
+    how, is_crash = processes.describe_exit(code)
     assert how.startswith(f"{says}, possibly because no more processes or threads can be started")
     assert not is_crash
     monkeypatch.setattr(processes, "is_memory_limited", lambda: True)
-    how, is_crash = processes.ending_of(code)
+    how, is_crash = processes.describe_exit(code)
     assert how.startswith(f"{says}, possibly because there is not enough memory")
     assert not is_crash
 
 
 def test_what_a_library_quotes_is_told() -> None:
     quoted = "IO error: No space left on device: While appending to file: /x/000009.sst"
-    assert lack_in(quoted).startswith("No space left on device")
+    assert shortage_in_message(quoted).startswith("No space left on device")
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    assert f"per process is {most}" in lack_in("IO error: /x: Too many open files")
-    assert lack_in("Corruption: block checksum mismatch") == ""
+    assert f"per process is {most}" in shortage_in_message("IO error: /x: Too many open files")
+    assert shortage_in_message("Corruption: block checksum mismatch") == ""
 
 
 class Limit:
@@ -116,7 +122,7 @@ def test_calls_side_by_side_are_made_with_few_threads_or_none(
         made.append(number)
         return number * 2
 
-    assert side_by_side(call, range(200)) == list(range(0, 400, 2))
+    assert map_concurrently(call, range(200)) == list(range(0, 400, 2))
     assert sorted(made) == list(range(200))
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from bkctl.errors import StorageError
 from bkctl.storage import base
-from bkctl.storage.base import MAX_NAME_BYTES, check_name, folder_parts, read_many, side_by_side
+from bkctl.storage.base import MAX_NAME_BYTES, check_name, folder_parts, map_concurrently, read_many
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_a_folder_may_be_given_with_or_without_its_slash() -> None:
 
 
 def test_calls_side_by_side_answer_in_order() -> None:
-    assert side_by_side(str, range(100)) == [str(number) for number in range(100)]
-    assert side_by_side(str, ()) == []
+    assert map_concurrently(str, range(100)) == [str(number) for number in range(100)]
+    assert map_concurrently(str, ()) == []
 
 
 def test_once_one_call_failed_those_that_wait_are_not_made(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_once_one_call_failed_those_that_wait_are_not_made(monkeypatch: pytest.M
         told.wait()
 
     with pytest.raises(StorageError, match="is gone"):
-        side_by_side(call, range(1000))
+        map_concurrently(call, range(1000))
     assert len(begun) < 20
 
 

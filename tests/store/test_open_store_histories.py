@@ -13,8 +13,8 @@ import pytest
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import locate
 from bkctl.store.format.manifest import read_manifest
-from bkctl.store.snapshot.snapshot import PinnedView
-from bkctl.store.snapshot.wal_replay import flush_here
+from bkctl.store.snapshot.snapshot import StoreSnapshot
+from bkctl.store.snapshot.wal_replay import flush_logs_in_process
 from tests.store.held import in_view
 from tests.store.histories import History, content, live, opened
 from tests.store.logged import State
@@ -28,10 +28,10 @@ ROUNDS = rounds(3, soak=3000)
 def taken(path: Path, *, point_in_time: bool = False) -> State | str:
     """All that a view of a store shows, or what is said of its damage."""
     try:
-        with PinnedView(locate(path), point_in_time=point_in_time) as view:
+        with StoreSnapshot(locate(path), point_in_time=point_in_time) as view:
             if view.has_wal:
                 with view.replaying() as folder:
-                    flush_here(folder, path)
+                    flush_logs_in_process(folder, path)
             return in_view(view.db_dir, path)
     except CorruptionError as e:
         return str(e)

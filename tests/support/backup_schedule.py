@@ -9,7 +9,7 @@ from typing import Any
 from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
 
 from bkctl.backup.incremental.base_selection import Base
-from bkctl.backup.incremental.timestamp_eligibility import Proof
+from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose
@@ -128,6 +128,6 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
     return found
 
 
-def by_timestamps(base: Base, stores: object, doubt: str) -> Proof:
+def by_timestamps(base: Base, stores: object, doubt: str) -> TimestampEligibility:
     """Stands in for `prove` where all that is proven is what the base is complete through."""
-    return Proof(base.whole)
+    return TimestampEligibility(base.whole)

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.varint import encode_uvarint
-from bkctl.maintain.check.file import Finding, PairCheck, pairs_of
-from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.check.file import Finding, PairCheck, group_files_by_range
+from bkctl.maintain.check.metadata import check_metadata
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.format.write import parse_write
@@ -112,7 +112,7 @@ def check_files(
     """Check files without workers."""
     return [
         finding
-        for pair in pairs_of(files, is_raw)
+        for pair in group_files_by_range(files, is_raw)
         for finding in PairCheck(
             backup_dir, pair, is_raw=is_raw, deep=deep, advance=lambda kvs, plain_bytes: None
         ).run()
@@ -122,7 +122,7 @@ def check_files(
 def check_all(repository: Path, name: str, *, deep: bool = True) -> list[Finding]:
     """All that is wrong with a backup, found without workers."""
     backup_dir = existing(repository, name)
-    description = check_description(backup_dir)
+    description = check_metadata(backup_dir)
     found = list(description.findings)
     if (meta := description.meta) is not None:
         found += check_files(backup_dir, list(meta.files), is_raw=meta.is_raw_kv, deep=deep)

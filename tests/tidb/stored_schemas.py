@@ -35,4 +35,6 @@ class StoredSchemas:
         """Return the TableInfo of a table with its counters."""
         reader = self.reader()
         reader.read_counters()
-        return reader.as_br_has_it(next(each for each in reader.all_tables() if each.name == name))
+        return reader.table_info_with_counters(
+            next(each for each in reader.all_tables() if each.name == name)
+        )

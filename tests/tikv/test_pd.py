@@ -91,5 +91,7 @@ def test_files_that_cannot_serve_tls_are_named(tmp_path: Path) -> None:
         make_tls(tmp_path / "none", None, None)
     with pytest.raises(UsageError, match=r"--ca .*key.pem: the file contains no certificate"):
         make_tls(files.key, None, None)
-    with pytest.raises(UsageError, match=r"ca.pem and --key .* must contain a PEM certificate and its"):
+    with pytest.raises(
+        UsageError, match=r"ca.pem and --key .* must contain a PEM certificate and its"
+    ):
         make_tls(files.ca, files.ca, files.key)

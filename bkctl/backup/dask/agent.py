@@ -27,7 +27,7 @@ from bkctl.backup.worker.messages import RangeJob
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
 from bkctl.process.processes import end_all
-from bkctl.process.shortage import what_failed
+from bkctl.process.shortage import describe_failure
 from bkctl.process.worker import Rest
 
 _LOOK_SECONDS = 2.0
@@ -103,7 +103,7 @@ class Agent:
         except BkctlError as e:
             self._refuse(number, str(e))
         except OSError as e:
-            self._refuse(number, what_failed(e))
+            self._refuse(number, describe_failure(e))
         else:
             self._pool.submit(Numbered(number, job))
 
@@ -115,7 +115,7 @@ class Agent:
         except BkctlError as e:
             return Refused.of(e)
         except (OSError, MemoryError) as e:
-            return Refused("BkctlError", what_failed(e))
+            return Refused("BkctlError", describe_failure(e))
 
     def _forward_event(self, pool_event: PoolEvent) -> None:
         """Send a worker pool event to the Dask worker, with the number of its job."""

@@ -29,7 +29,7 @@ from msgspec import Struct
 from bkctl import __version__
 from bkctl.backup.dask.messages import Parcel, Refused
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
-from bkctl.process.processes import ending_of
+from bkctl.process.processes import describe_exit
 
 _GONE = "the remote agent is not running"
 _LOOK_SECONDS = 1.0
@@ -109,7 +109,7 @@ class AgentProcess:
     def death(self) -> str:
         """A message that describes how the agent exited; waits for the exit."""
         self.wait()
-        return f"{_GONE} ({ending_of(self._process.returncode).how})"
+        return f"{_GONE} ({describe_exit(self._process.returncode).how})"
 
     def _listen(self) -> None:
         with contextlib.suppress(EOFError, OSError):

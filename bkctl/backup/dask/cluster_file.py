@@ -26,7 +26,7 @@ from bkctl.codec import toml_text
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.store.open_store import SourceOptions
 
 _MAX_BYTES = 1 << 20
@@ -113,7 +113,7 @@ def _load(path: Path) -> dict[str, Any]:
             raise UsageError(f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots")
         document: dict[str, Any] = toml_text.loads(text)
     except OSError as e:
-        raise UsageError(f"cannot read {path}: {reason_of(e)}; check --cluster") from None
+        raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --cluster") from None
     except UnicodeDecodeError:
         raise UsageError(f"{path}: the cluster file is not UTF-8, which TOML requires") from None
     except (ValueError, RecursionError) as e:

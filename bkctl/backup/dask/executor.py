@@ -23,11 +23,11 @@ from bkctl.backup.dask.cluster_file import ClusterStore
 from bkctl.backup.dask.locks import RemoteLockDecisions, decide_locks
 from bkctl.backup.dask.open_stores import Readers, how_to_start, open_remote, open_source
 from bkctl.backup.dask.remote import RemoteAgent, RemoteSource
-from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, beside
+from bkctl.backup.dask.scheduler import DaskWorker, Scheduler, WorkerLostError, run_in_daemon_thread
 from bkctl.backup.dispatch.unchanged_files import Changes
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.open_store import OpenStore
-from bkctl.cluster.stores import Stores, options_of
+from bkctl.cluster.stores import Stores, combined_store_options
 from bkctl.errors import WorkerDiedError
 from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
@@ -112,7 +112,7 @@ class DaskExecutor:
         for own in self._readers:
             own.waiting.clear()
             for agent in own.agents:
-                beside(agent.cancel)
+                run_in_daemon_thread(agent.cancel)
 
     def wait(self, timeout: float | None = None) -> list[PoolEvent]:
         """Wait up to `timeout` seconds for events; raise WorkerDiedError if the
@@ -174,7 +174,7 @@ class DaskExecutor:
                 stores = open_remote(
                     self._scheduler,
                     self._stores,
-                    options_of(options),
+                    combined_store_options(options),
                     self._grace,
                     is_cancelled,
                     allow_minority=allow_minority,
@@ -259,11 +259,11 @@ class DaskExecutor:
                     own.trouble = str(error)
                 else:
                     self._enlist(own, joining.result())
-            if own.lonely_since is None:
+            if own.without_agent_since is None:
                 continue
             if self._stopped_at is None and self.busy:
                 self._recruit(own)
-            if not own.joining and now - own.lonely_since >= self._grace:
+            if not own.joining and now - own.without_agent_since >= self._grace:
                 why = self._no_worker_message(own)
                 while own.waiting:
                     events.append(JobLost(0, own.waiting.popleft(), why, Again.NOTHING))
@@ -282,7 +282,7 @@ class DaskExecutor:
                 # Its Dask worker may still be running, and can start another agent.
                 own.tried.discard(agent.worker.address)
                 if not own.agents:
-                    own.lonely_since = time.monotonic()
+                    own.without_agent_since = time.monotonic()
         agent.release()
         for token in [token for token, sent in self._sent.items() if sent.agent is agent]:
             self._lose(token, why, events)
@@ -297,7 +297,9 @@ class DaskExecutor:
         for worker in self._scheduler.workers:
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
-                own.joining[worker.address] = beside(partial(self._follow, own, worker))
+                own.joining[worker.address] = run_in_daemon_thread(
+                    partial(self._follow, own, worker)
+                )
 
     def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
         """Start an agent and bring it to the first agent's state; runs in a background thread."""
@@ -311,7 +313,7 @@ class DaskExecutor:
     def _enlist(self, own: Readers, agent: RemoteAgent) -> None:
         own.agents.append(agent)
         own.tried.add(agent.worker.address)
-        own.lonely_since = None
+        own.without_agent_since = None
         agent.first_worker = self._processes
         self._processes += agent.slots
         # Used in file names: unique among agents, and unlikely to repeat in another run.

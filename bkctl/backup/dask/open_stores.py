@@ -31,7 +31,7 @@ class Readers(Struct, eq=False):
 
     The plan is based on `first`, from which the Regions in `chosen` are read. `waiting` are the
     jobs that have no free agent. `joining` are the starting agents by Dask worker address, and
-    `tried` the addresses that need not be tried again. `lonely_since` is when the last agent was
+    `tried` the addresses that need not be tried again. `without_agent_since` is when the last agent was
     lost, and `trouble` is why a replacement failed. Starting agents give up once `is_over` is set.
     """
 
@@ -44,7 +44,7 @@ class Readers(Struct, eq=False):
     waiting: deque[RangeJob] = field(default_factory=deque)
     joining: dict[str, futures.Future[RemoteAgent]] = field(default_factory=dict)
     tried: set[str] = field(default_factory=set)
-    lonely_since: float | None = None
+    without_agent_since: float | None = None
     trouble: str = ""
     is_over: bool = False
 

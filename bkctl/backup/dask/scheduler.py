@@ -62,7 +62,7 @@ class Scheduler:
         self.workers: tuple[DaskWorker, ...] = ()
         self._client = _connected(address)
         self._ended = threading.Event()
-        beside(self._watch)
+        run_in_daemon_thread(self._watch)
 
     def __enter__(self) -> Scheduler:
         return self
@@ -157,7 +157,7 @@ class Scheduler:
 
         Return an empty mapping if this takes longer than `seconds`.
         """
-        answers = beside(
+        answers = run_in_daemon_thread(
             lambda: self._client.run(function, *args, workers=workers, on_error="return")
         )
         with contextlib.suppress(Exception):
@@ -184,7 +184,7 @@ class Scheduler:
         return answer
 
 
-def beside(call: Callable[[], _T]) -> futures.Future[_T]:
+def run_in_daemon_thread(call: Callable[[], _T]) -> futures.Future[_T]:
     """Run `call` in a daemon thread, which does not delay exit, and return a
     future for its result.
     """
@@ -235,7 +235,7 @@ def _connected(address: str) -> Any:
 
     try:
         # A server that is not a scheduler may never answer, or never finish its answer.
-        return beside(connect).result(_CONNECT_SECONDS + _LOOK_SECONDS)
+        return run_in_daemon_thread(connect).result(_CONNECT_SECONDS + _LOOK_SECONDS)
     except futures.TimeoutError:
         reason = f"no answer in {_CONNECT_SECONDS:.0f} s"
     except Exception as e:  # noqa: BLE001

@@ -12,7 +12,7 @@ from msgspec import Struct, structs
 
 from bkctl.backup.dispatch import unchanged_files as changes
 from bkctl.backup.dispatch.unchanged_files import Changes
-from bkctl.backup.dispatch.untracked_ssts import refuse_forgotten_files
+from bkctl.backup.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.backup.worker.messages import BackupTask, RangeJob
 from bkctl.cluster.raft_apply.replayer import RaftReplayer
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
@@ -88,7 +88,7 @@ class WorkerStore:
         self._replaying.__exit__(None, None, None)
         source.finish_opening()
         if not source.options.point_in_time:
-            refuse_forgotten_files(source)
+            check_untracked_ssts(source)
         return RemoteStoreFacts(
             ident=source.ident,
             path=source.path,

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.unchanged_files import Changes, find_changes_here
-from bkctl.backup.dispatch.untracked_ssts import refuse_forgotten_files
+from bkctl.backup.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.backup.worker.key_routes import NAME as ROUTES
 from bkctl.backup.worker.key_routes import encode_routes
 from bkctl.backup.worker.messages import BackupTask
@@ -81,7 +81,7 @@ class LocalExecutor:
         try:
             for source in stores.own:
                 if not source.options.point_in_time:
-                    refuse_forgotten_files(source)
+                    check_untracked_ssts(source)
         except BaseException:
             stores.close()
             raise

@@ -20,7 +20,7 @@ from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.lock_retry import Again, Timeout, wait_for_locks
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.errors import BkctlError, ClusterError
-from bkctl.mvcc.format.lock import WHAT_TO_DO
+from bkctl.mvcc.format.lock import LOCK_REMEDY
 
 if TYPE_CHECKING:
     from bkctl.security import Tls
@@ -36,7 +36,7 @@ Ask = Callable[[Sequence[RangeFailure]], list[RangeFailure | None]]
 """A function that asks the cluster to resolve each range's locks; None marks an unblocked range."""
 
 
-class LivingCluster(Struct, frozen=True):
+class OnlineCluster(Struct, frozen=True):
     """The PD addresses of a running cluster (comma-separated HOST:PORT or URLs) and its TLS
     settings.
     """
@@ -79,7 +79,7 @@ def end_locks(
 
 
 def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
-    message = failure.message.removesuffix(WHAT_TO_DO)
+    message = failure.message.removesuffix(LOCK_REMEDY)
     message += "; the cluster has resolved the lock, but this store has not applied that yet"
     return replace(failure, message=message)
 
@@ -91,7 +91,7 @@ class AskCluster(Struct, frozen=True):
     ranges remain failed and the reason is added to their messages.
     """
 
-    cluster: LivingCluster
+    cluster: OnlineCluster
     cluster_id: int
     api_version: int
     end_ts: int
@@ -147,7 +147,7 @@ class AskCluster(Struct, frozen=True):
 
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
-    message = failure.message.removesuffix(WHAT_TO_DO)
+    message = failure.message.removesuffix(LOCK_REMEDY)
     return replace(failure, message=f"{message}; the cluster did not resolve the lock: {error}")
 
 

@@ -90,7 +90,7 @@ class Sizes:
         """Return the total size of the files that start in [start, end)."""
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
-    def keys_behind(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
+    def split_keys_within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
         """Yield each file start key in (start, end), with the estimated bytes from `start` to that
         key.
         """
@@ -104,7 +104,7 @@ class Sizes:
 
 def _split(brange: BackupRange, sizes: Sizes, piece_size: float) -> Iterator[BackupRange]:
     start, cut_at = brange.start_key, piece_size
-    for data_key, before in sizes.keys_behind(brange.data_start_key, brange.data_end_key):
+    for data_key, before in sizes.split_keys_within(brange.data_start_key, brange.data_end_key):
         cut = _encoded_key(data_key, brange.is_raw)
         if before < cut_at or cut is None or cut <= start:
             continue

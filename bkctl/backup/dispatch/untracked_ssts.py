@@ -15,7 +15,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.store.open_store import Source
 
 
-def refuse_forgotten_files(source: Source) -> None:
+def check_untracked_ssts(source: Source) -> None:
     """Raise CorruptionError if an untracked SST file has records that the store snapshot is
     missing.
 

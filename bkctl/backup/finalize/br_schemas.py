@@ -230,7 +230,7 @@ class _SchemaCollector:
                     self.missing.append(f"{database.name}.{table.name}")
                     continue
                 files = self._files_of(table)
-                document, option = for_br_restore(self._schemas.as_br_has_it(table))
+                document, option = for_br_restore(self._schemas.table_info_with_counters(table))
                 if option:
                     name = quoted(database.name, table.name)
                     self.statements.append(f"ALTER TABLE {name} {option}")

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.codec.tso import IN_FLIGHT, LOGICAL_BITS, compose, physical_ms
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.repository.backup_dir.recovery_point import Through
+from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.store.datadir.last_write import state_of_files
 
@@ -46,19 +46,19 @@ _MAX_CLOCK_ERROR = (86400 * 1000) << LOGICAL_BITS
 """One day as a TSO difference; a larger clock error is assumed not to go unnoticed."""
 
 
-def with_through(
+def with_recovery_points(
     covered: Iterable[CoveredKeys], job: Job, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[CoveredKeys, ...]:
     """Return the covered key ranges, each annotated with its recovery point."""
     end_ts = _guaranteed_end_ts(job, newest_commit_ts)
     limited_ranges = _ranges_with_earlier_recovery_point(job, read, end_ts)
-    recovery_points = Through.of(
+    recovery_points = RecoveryPoints.of(
         [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in limited_ranges)]
     )
     return recovery_points.told(covered)
 
 
-def with_states(job: Job, read: ReadPlan) -> ReadPlan:
+def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
     """Mark each range whose data could differ in a later store snapshot with the store's current
     state.
 
@@ -93,7 +93,7 @@ def _store_state_digest(job: Job) -> int:
     return int.from_bytes(digest.digest()[:8], "big")
 
 
-def is_end_proven(job: Job, newest_commit_ts: int) -> bool:
+def is_complete_at_end_ts(job: Job, newest_commit_ts: int) -> bool:
     """Return whether the stores are guaranteed to contain every write up to the end timestamp."""
     return _guaranteed_end_ts(job, newest_commit_ts) >= job.scope.end_ts
 
@@ -121,7 +121,7 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
         max(job.base.reached, job.base.through.least(job.base.there)),
         snapshot_ts - _MAX_CLOCK_ERROR,
     )
-    if is_older(job.stores, job.base):
+    if is_older_than_base(job.stores, job.base):
         earlier_backups_ts = trusted_clock_ts = 0
     confirmed_ts = max(newest_commit_ts - IN_FLIGHT, earlier_backups_ts)
     if end_ts <= min(last_active_ts - IN_FLIGHT, max(confirmed_ts, trusted_clock_ts)):
@@ -141,7 +141,7 @@ def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
     return max(written_at) > job.begun + _GC_LIFE_TIME
 
 
-def is_older(stores: Stores, base: Base) -> bool:
+def is_older_than_base(stores: Stores, base: Base) -> bool:
     """Return whether a store has fewer writes than at the base backup, which indicates an older
     copy.
     """

@@ -11,12 +11,12 @@ from msgspec import structs
 
 from bkctl import __version__
 from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.finalize.recovery_point import with_through
+from bkctl.backup.finalize.recovery_point import with_recovery_points
 from bkctl.backup.incremental.content_digests import since_base
-from bkctl.backup.incremental.timestamp_eligibility import lineage_of
+from bkctl.backup.incremental.timestamp_eligibility import capture_lineage
 from bkctl.backup.model.context import Job, ReadPlan
-from bkctl.backup.model.key_coverage import taken_in_full, told_apart, without
-from bkctl.backup.model.range_progress import span_of, whole_of
+from bkctl.backup.model.key_coverage import disjoint_lost_keys, taken_in_full, without
+from bkctl.backup.model.range_progress import find_containing_range, span_of
 from bkctl.backup.model.request import BackupRequest
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
@@ -42,15 +42,17 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
     Ranges are counted as planned, even if they were backed up in several pieces.
     """
     request, scope, plan = job.request, job.scope, read.plan
-    failed_in = [whole_of(span_of(f.backup_range), plan.ranges) for f in result.failures]
+    failed_in = [
+        find_containing_range(span_of(f.backup_range), plan.ranges) for f in result.failures
+    ]
     failed = len({span_of(planned) for planned in failed_in if planned is not None})
     done = result.done
-    lost = told_apart((*read.lost, *result.lost), ALL_KEYS)
+    lost = disjoint_lost_keys((*read.lost, *result.lost), ALL_KEYS)
     if lost and status_of(result) == "ok":
         done = len(plan.ranges)  # finished, except for the lost keys
     covered = since_base(without(read.cover.covered, result.lost), result.unchanged, scope.start_ts)
     covered = taken_in_full(covered, result.in_full)
-    covered = with_through(covered, job, read, result.newest_ts)
+    covered = with_recovery_points(covered, job, read, result.newest_ts)
     report = Report(
         name=job.name,
         status="partial" if lost and status_of(result) == "ok" else status_of(result),
@@ -85,7 +87,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
             for gap in plan.gaps
         ),
     )
-    return with_figures(report, result)
+    return with_statistics(report, result)
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
@@ -102,14 +104,14 @@ def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...
     return tuple(sorted([*result.contents, *known], key=lambda each: each.keys.start_key))
 
 
-def lineages_of(job: Job) -> tuple[StoreLineage, ...]:
+def capture_lineages(job: Job) -> tuple[StoreLineage, ...]:
     """Return the state of each local store, from which the next backup
     determines what was written.
     """
     if job.scope.is_raw:
         return ()
     return tuple(
-        StoreLineage(source.ident.store_id, lineage_of(source))
+        StoreLineage(source.ident.store_id, capture_lineage(source))
         for source in job.stores.sources
         if isinstance(source, Source)
     )
@@ -120,11 +122,11 @@ def refusal_report(job: Job, read: ReadPlan) -> Report:
     keys are not covered.
     """
     report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
-    errors = (*errors_of(read.cover.uncovered), *report.errors)
+    errors = (*uncovered_to_errors(read.cover.uncovered), *report.errors)
     return structs.replace(report, status="failed", errors=errors)
 
 
-def errors_of(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
+def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
     """Convert uncovered key ranges to range errors with TiKV's error kinds."""
     return tuple(
         RangeError(
@@ -147,7 +149,7 @@ def status_of(result: RunResult) -> str:
     return "ok"
 
 
-def with_figures(report: Report, result: RunResult) -> Report:
+def with_statistics(report: Report, result: RunResult) -> Report:
     """Return the report with the run's file totals, errors, resolved locks and elapsed time."""
     return structs.replace(
         report,

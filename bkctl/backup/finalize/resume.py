@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.incremental.timestamp_eligibility import was_put_back
+from bkctl.backup.incremental.timestamp_eligibility import was_replaced_with_older_copy
 from bkctl.backup.model.range_progress import Span, covers, finished_span
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
@@ -34,7 +34,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
-from bkctl.storage.base import Storage, side_by_side
+from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def claim_info(
     return json.dumps(claim).encode()
 
 
-def was_any_put_back(claim: bytes | None, stores: Stores) -> bool:
+def was_any_store_reverted(claim: bytes | None, stores: Stores) -> bool:
     """Return whether any store was definitely replaced with an older copy after
     the backup started.
     """
@@ -86,13 +86,13 @@ def was_any_put_back(claim: bytes | None, stores: Stores) -> bool:
         return False  # not bkctl's marker; `check_same_settings` reports that
     lineages_at_start = {each.store_id: each.lineage for each in recorded.lineages}
     return any(
-        was_put_back(source, lineages_at_start[source.ident.store_id])
+        was_replaced_with_older_copy(source, lineages_at_start[source.ident.store_id])
         for source in stores.sources
         if isinstance(source, Source) and source.ident.store_id in lineages_at_start
     )
 
 
-def settings_of(
+def build_resume_settings(
     request: BackupRequest, scope: Scope, cluster_id: int, store_id: int, base: str
 ) -> dict[str, object]:
     """Return the settings that must be the same in a resumed run as in the original run."""
@@ -170,7 +170,7 @@ def _is_of_any_base(claim: bytes | None) -> bool:
     return parsed is not None and not parsed.base and not parsed.is_parted
 
 
-def begun_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
+def was_started_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
     """Return whether the incomplete backup splits its files by table; a resumed run must do the
     same.
 
@@ -234,7 +234,7 @@ def keep_finished(
         if record.as_of == _state_at(ranges, span) or (is_store_unchanged and not record.as_of):
             records.append(record)
             end = span[1]
-    kept = whole_of_records(backup_dir, records)
+    kept = filter_valid_checkpoints(backup_dir, records)
     wanted = keep_checkpoints(storage, backup_dir.name, kept)
     wanted.update(map(backup_dir.object_name, (LOCK_NAME, *others)))
     wanted.update(backup_dir.object_name(file.name) for record in kept for file in record.files)
@@ -266,11 +266,11 @@ def _may_miss_raft_log(record: FinishedRange, span: Span, logged: KeySet) -> boo
     return bool(logged.within(KeyRange(span[0][1:], span[1][1:])))
 
 
-def whole_of_records(
+def filter_valid_checkpoints(
     backup_dir: BackupDir, records: Sequence[FinishedRange]
 ) -> list[FinishedRange]:
     """Return the checkpoints whose files all exist with the recorded sizes and SHA-256 digests."""
-    results = side_by_side(lambda record: _has_valid_files(backup_dir, record), records)
+    results = map_concurrently(lambda record: _has_valid_files(backup_dir, record), records)
     return [record for record, is_valid in zip(records, results, strict=True) if is_valid]
 
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
+from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 
 _FIRST_STEP = 0.25
 _MOST_STEPS = 120
@@ -60,7 +60,7 @@ class PaceNotes(Listener):
             brange.raw_start_key,
             brange.raw_end_key,
             done.count,
-            Took(round(done.seconds.scan, 3), round(done.seconds.save, 3)),
+            RangeTimings(round(done.seconds.scan, 3), round(done.seconds.save, 3)),
             done.kvs,
             done.plain_bytes,
         )

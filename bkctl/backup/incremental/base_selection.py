@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import UsageError
-from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, Content, KeyRange, KeySet
 from bkctl.repository.catalog.chain_coverage import (
@@ -23,7 +23,7 @@ from bkctl.repository.catalog.chain_coverage import (
 )
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
@@ -66,7 +66,7 @@ class Base(Struct, frozen=True):
     note: str
     whole: KeySet = ALL_KEYS
     there: KeySet = ALL_KEYS
-    through: Through = NOT_COMPLETE
+    through: RecoveryPoints = NOT_COMPLETE
     chain: tuple[str, ...] = ()
     lineages: tuple[StoreLineage, ...] = ()
     sums: tuple[Content, ...] = ()
@@ -166,7 +166,7 @@ def _build_on(
         if full_every is not None and age >= full_every:
             reason = f"the last full backup, {root.name}, has reached the age of --full-every"
             break
-        if incomplete := find_lacking(storage, chain):
+        if incomplete := find_backups_with_missing_files(storage, chain):
             name, damaged = next(iter(incomplete.items()))
             reason = f"{name} is corrupt: {damaged.remark}"
             continue

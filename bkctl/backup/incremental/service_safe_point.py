@@ -20,7 +20,7 @@ from bkctl.errors import ClusterError, UsageError
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from bkctl.backup.dispatch.resolve_locks import LivingCluster
+    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
     from bkctl.tikv.pd import PdClient
 
 HELD_SECONDS = 300
@@ -41,7 +41,7 @@ class GcHold:
     backup continues without it and `notify` receives a warning.
     """
 
-    def __init__(self, cluster: LivingCluster, seconds: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
         self._cluster, self._seconds, self._notify = cluster, seconds, notify
         self._service = f"bkctl-{uuid.uuid4()}"
         self._window = (0, 0)

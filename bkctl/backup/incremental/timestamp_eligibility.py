@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
-from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
 from bkctl.sst.read.reader import RANGE_DELETIONS, SstReader
 from bkctl.store.format.manifest import outline
@@ -48,7 +48,7 @@ _NEW_BYTES_RATIO = 4  # new files are inspected only if they hold at most 1/4 of
 _MAX_SEPARATE_SPANS = 1000
 
 
-class Proof(Struct, frozen=True):
+class TimestampEligibility(Struct, frozen=True):
     """The raw user keys whose changes timestamps can detect, and the reason why others are
     excluded.
     """
@@ -57,10 +57,12 @@ class Proof(Struct, frozen=True):
     reason: str = ""
 
 
-RAW = Proof(NO_KEYS, "RawKV timestamps do not show when key-value pairs were written to the store")
+RAWKV_INELIGIBLE = TimestampEligibility(
+    NO_KEYS, "RawKV timestamps do not show when key-value pairs were written to the store"
+)
 
 
-def prove(base: Base, stores: Stores, gc_risk: str) -> Proof:
+def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> TimestampEligibility:
     """Return the keys of the base backup whose changes can be found by commit timestamp.
 
     `gc_risk` is the reason why GC may have removed changes since the base, or "" if it cannot have.
@@ -69,14 +71,14 @@ def prove(base: Base, stores: Stores, gc_risk: str) -> Proof:
     lineage_by_store = {each.store_id: each.lineage for each in base.lineages}
     base_lineage = lineage_by_store.get(source.ident.store_id)
     if len(stores.sources) > 1 or not isinstance(source, Source) or base_lineage is None:
-        return Proof(
+        return TimestampEligibility(
             NO_KEYS, gc_risk or "it is unknown what was written to the stores since the base backup"
         )
     if gc_risk and source.moves_since(base_lineage) is None:
-        return Proof(NO_KEYS, gc_risk)  # files may have been added and removed since
+        return TimestampEligibility(NO_KEYS, gc_risk)  # files may have been added and removed since
     backdated = _find_backdated_keys(source, base_lineage, base.start_ts)
     if backdated is None:
-        return Proof(
+        return TimestampEligibility(
             NO_KEYS,
             gc_risk
             or (
@@ -91,7 +93,7 @@ def prove(base: Base, stores: Stores, gc_risk: str) -> Proof:
     )
     if base.there - base.whole:
         reason = reason or f"{base.name} may be missing writes from before its end timestamp"
-    return Proof(base.whole - backdated, reason)
+    return TimestampEligibility(base.whole - backdated, reason)
 
 
 def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:
@@ -139,7 +141,7 @@ def _has_range_deletions(source: Source, file: LiveFile) -> bool:
         return bool(sst.properties.num_range_deletions) or RANGE_DELETIONS in sst.meta_blocks
 
 
-def lineage_of(source: Source) -> Lineage:
+def capture_lineage(source: Source) -> Lineage:
     """Return the store state that the next backup needs to verify that the store's history
     continues.
     """
@@ -160,7 +162,7 @@ def lineage_of(source: Source) -> Lineage:
         return base_lineage  # the scan will report the corrupt file
 
 
-def was_put_back(source: Source, base_lineage: Lineage) -> bool:
+def was_replaced_with_older_copy(source: Source, base_lineage: Lineage) -> bool:
     """Return whether the store was definitely replaced with a copy older than `base_lineage`.
 
     This is detected even if the copy has been written to since. The lineage's file list is not
@@ -223,7 +225,7 @@ def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Ite
     # Files ingested into an empty key range can have sequence number 0.
     is_new = (sequences > np.uint64(base_sequence)) | (sequences == np.uint64(0))
     is_value = columns.trailers & np.uint64(0xFF) == np.uint64(value_kind)
-    is_new_version = is_value & (timestamps_of(columns.keys) > np.uint64(start_ts))
+    is_new_version = is_value & (decode_timestamps(columns.keys) > np.uint64(start_ts))
     for row in np.flatnonzero(is_new & ~is_new_version).tolist():
         yield columns.keys[row], columns.keys[row]
 

@@ -34,7 +34,7 @@ class Cover(Struct, frozen=True):
     uncovered: tuple[UncoveredKeys, ...]
 
 
-def cover_of(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> Cover:
+def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> Cover:
     """Return which of the `asked` raw user keys the plan covers, in full or since `start_ts`."""
     by_read_mode: dict[tuple[int, bool], list[BackupRange]] = {}
     for brange in (*plan.ranges, *plan.unchanged):
@@ -127,12 +127,12 @@ def taken_in_full(
     return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
 
-def told_apart(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
+def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
     """Return the `lost` keys that are within `asked`, as disjoint ranges in key order."""
     ranges = [each.keys for each in lost]
     return tuple(
         UncoveredKeys(keys, lost[number].region_id, lost[number].reason)
-        for keys, number in share_out(asked & KeySet.of(ranges), ranges)
+        for keys, number in assign_keys_to_ranges(asked & KeySet.of(ranges), ranges)
     )
 
 
@@ -157,7 +157,9 @@ def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
     """Yield the uncovered key ranges, each with its Region ID (0 if unknown) and the reason."""
     skipped = [each for each in plan.skipped if each.keys is not None]
     found: list[UncoveredKeys] = []
-    for keys, number in share_out(left, [KeyRange(*each.keys) for each in skipped if each.keys]):
+    for keys, number in assign_keys_to_ranges(
+        left, [KeyRange(*each.keys) for each in skipped if each.keys]
+    ):
         try:
             raw = _raw(keys, is_raw)
         except CorruptionError:
@@ -185,7 +187,9 @@ def _encoded(keys: KeyRange, is_raw: bool) -> KeyRange:
 _Place = tuple[bool, bytes]
 
 
-def share_out(keys: KeySet, ranges: Sequence[KeyRange]) -> Iterator[tuple[KeyRange, int]]:
+def assign_keys_to_ranges(
+    keys: KeySet, ranges: Sequence[KeyRange]
+) -> Iterator[tuple[KeyRange, int]]:
     """Yield the pieces of `keys` within `ranges`, each with the index of the first range containing
     it.
 

@@ -46,7 +46,7 @@ def by_view(ranges: Iterable[BackupRange], stores: int) -> list[list[BackupRange
     return own
 
 
-def whole_of(span: Span, ranges: Sequence[BackupRange]) -> BackupRange | None:
+def find_containing_range(span: Span, ranges: Sequence[BackupRange]) -> BackupRange | None:
     """Return the range that contains `span`, or None; `ranges` must be in key order."""
     number = bisect_right(ranges, span[0], key=lambda brange: brange.data_start_key) - 1
     if number < 0:
@@ -67,7 +67,7 @@ def covers(ranges: Sequence[BackupRange], span: Span) -> bool:
     return at >= end
 
 
-def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]:
+def subtract_spans(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]:
     """Yield the pieces of `ranges` that no span covers.
 
     `ranges` must be in key order, and `spans` must not overlap each other.
@@ -88,7 +88,7 @@ def left_of(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]
             yield _piece(brange, start, end)
 
 
-def count_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
+def count_completed(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
     """Count the ranges that `spans` cover completely."""
     return len(ranges) - len({span_of(planned) for planned in _incomplete_ranges(ranges, spans)})
 
@@ -96,8 +96,8 @@ def count_whole(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
 def _incomplete_ranges(
     ranges: Sequence[BackupRange], spans: Iterable[Span]
 ) -> Iterator[BackupRange]:
-    for piece in left_of(ranges, spans):
-        if (planned := whole_of(span_of(piece), ranges)) is not None:
+    for piece in subtract_spans(ranges, spans):
+        if (planned := find_containing_range(span_of(piece), ranges)) is not None:
             yield planned
 
 

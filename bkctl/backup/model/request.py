@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from bkctl.backup.dispatch.lock_retry import Timeout
-from bkctl.backup.dispatch.resolve_locks import LivingCluster
+from bkctl.backup.dispatch.resolve_locks import OnlineCluster
 from bkctl.backup.dispatch.split_ranges import MIN_PIECE_SIZE
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE
@@ -99,7 +99,7 @@ class BackupRequest(Struct, frozen=True):
     gc_hold: GcHold | None = None
     wait_locks: Timeout | None = None
     resolve_locks: bool = False
-    cluster: LivingCluster | None = None
+    cluster: OnlineCluster | None = None
     cipher: Cipher | None = None
     allow_gaps: bool = False
     piece_size: int = MIN_PIECE_SIZE

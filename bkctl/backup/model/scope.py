@@ -9,7 +9,13 @@ from msgspec import Struct, structs
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
-from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2, has_plain_keys, raw_window
+from bkctl.store.datadir.store_ident import (
+    API_NAMES,
+    API_V1,
+    API_V2,
+    clip_to_raw_keys,
+    has_plain_keys,
+)
 
 
 class Scope(Struct, frozen=True):
@@ -39,7 +45,7 @@ class Scope(Struct, frozen=True):
         """Return this scope for a store's API version; API V2 limits RawKV to its own key range."""
         start, end = self.start_key, self.end_key
         if self.is_raw and api_version == API_V2:
-            start, end = raw_window(start, end)
+            start, end = clip_to_raw_keys(start, end)
         return structs.replace(self, api_version=api_version, start_key=start, end_key=end)
 
     def checked_of(self, api_version: int, store: Path) -> Scope:

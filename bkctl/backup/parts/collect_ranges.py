@@ -10,14 +10,14 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from bkctl.backup.dispatch.dispatcher import RunResult
-from bkctl.backup.finalize.resume import whole_of_records
+from bkctl.backup.finalize.resume import filter_valid_checkpoints
 from bkctl.backup.model.range_progress import (
     Span,
     by_view,
+    find_containing_range,
     finished_span,
-    left_of,
     span_of,
-    whole_of,
+    subtract_spans,
 )
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
@@ -69,7 +69,11 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
         notes.append(PartNote(state.store_id, host, pinned_at, len(ranges), len(own.files)))
     result.files.sort(key=lambda file: (file.start_key, file.name))
     left.sort(key=lambda brange: brange.start_key)
-    unfinished = {span_of(planned) for part in left if (planned := whole_of(span_of(part), wanted))}
+    unfinished = {
+        span_of(planned)
+        for part in left
+        if (planned := find_containing_range(span_of(part), wanted))
+    }
     unchanged.sort(key=lambda brange: brange.start_key)
     total = len(plan.ranges) - len(unchanged)
     done = len(wanted) - len(unchanged) - len(unfinished)
@@ -90,14 +94,14 @@ class _StoreProgress:
         self._ranges, self._has_plain_keys, self._quorum = ranges, has_plain_keys, quorum
         self._state = state
         found = self._valid_disjoint_records(parts_folder.records(state.store_id), [])
-        self.records = whole_of_records(parts_folder.backup_dir, found)
+        self.records = filter_valid_checkpoints(parts_folder.backup_dir, found)
         spans = [finished_span(record, has_plain_keys) for record in self.records]
         unchanged = self._valid_disjoint_records(parts_folder.unchanged(state.store_id), spans)
         unchanged_spans = [
             finished_span(record, has_plain_keys) for record in unchanged if not record.files
         ]
         self.files = [file for record in self.records for file in record.files]
-        self.left = list(left_of(ranges, [*spans, *unchanged_spans]))
+        self.left = list(subtract_spans(ranges, [*spans, *unchanged_spans]))
         # Only ranges that were skipped entirely count as unchanged.
         untouched = set(unchanged_spans)
         self.unchanged = [brange for brange in ranges if span_of(brange) in untouched]
@@ -109,7 +113,7 @@ class _StoreProgress:
         found: list[tuple[Span, FinishedRange | None]] = [(span, None) for span in taken]
         for record in records:
             span = finished_span(record, self._has_plain_keys)
-            planned = whole_of(span, self._ranges)
+            planned = find_containing_range(span, self._ranges)
             if planned is not None and self._quorum.accepts(record, self._state, planned.region.id):
                 found.append((span, record))
         found.sort(key=lambda each: (each[0], each[1] is not None))

@@ -21,12 +21,12 @@ from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.local_executor import backup_workers
 from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout, pause_for
 from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, LivingCluster, end_locks
+from bkctl.backup.dispatch.resolve_locks import Ask, AskCluster, OnlineCluster, end_locks
 from bkctl.backup.finalize.br_schemas import is_for_tables
-from bkctl.backup.finalize.resume import whole_of_records
+from bkctl.backup.finalize.resume import filter_valid_checkpoints
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.key_coverage import Cover, cover_of, since_base
-from bkctl.backup.model.range_progress import finished_span, left_of, whole_of
+from bkctl.backup.model.key_coverage import Cover, compute_coverage, since_base
+from bkctl.backup.model.range_progress import find_containing_range, finished_span, subtract_spans
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.parts_dir import PartsFolder, records_of
@@ -35,11 +35,11 @@ from bkctl.backup.parts.register import Joining
 from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.phases import run_plan
-from bkctl.backup.pipeline import sum_up
-from bkctl.backup.plan.build_plan import Regions, plan_regions, reads_of
+from bkctl.backup.pipeline import summarize_run
+from bkctl.backup.plan.build_plan import Regions, plan_regions, plan_store_reads
 from bkctl.backup.plan.open_stores import open_request
 from bkctl.backup.plan.replica_checks import chosen_notes
-from bkctl.backup.plan.tidb_safe_point import refuse_collected
+from bkctl.backup.plan.tidb_safe_point import check_stored_safe_point
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CancelledError, UsageError
 from bkctl.process.events import Listener
@@ -70,7 +70,7 @@ class PartOutcome(Struct, frozen=True):
     is_freed: bool = False
 
 
-def take_part(
+def take_store_backup(
     request: BackupRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
@@ -164,7 +164,7 @@ def _take(
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
     waiting: Waiting,
-    cluster: LivingCluster | None = None,
+    cluster: OnlineCluster | None = None,
 ) -> PartOutcome:
     started_at = time.time()
     if request.cipher is not None:
@@ -198,8 +198,8 @@ def _take(
                 _keep_valid_checkpoints(parts_folder, job, read, quorum, part.state),
             )
             _record_unchanged(parts_folder, job, read.plan)
-            if any(left_of(read.ranges, claimed.spans(job.scope.has_plain_keys))):
-                refuse_collected(request, job.scope, stores)
+            if any(subtract_spans(read.ranges, claimed.spans(job.scope.has_plain_keys))):
+                check_stored_safe_point(request, job.scope, stores)
             result = run_plan(
                 job, read, claimed, RunContext(executor, listener, is_cancelled, notify)
             )
@@ -214,7 +214,7 @@ def _take(
                     is_cancelled=is_cancelled,
                 )
                 freed = _end_locks(result, ask)
-            report = sum_up(job, read, claimed, result)
+            report = summarize_run(job, read, claimed, result)
         parts_folder.write_report(store_id, report)
     left = tuple(_describe_remaining_work(part.quorum, part.state))
     return PartOutcome(report, left, part.quorum.is_elected_for(store_id), bool(freed))
@@ -267,7 +267,7 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
     minority = tuple(each for each in chosen.minority if each in planned)
     if scope.kind == "incr":
         own = since_base(own, job.base.there, job.base.unchecked, scope.has_plain_keys)
-    own, reads = reads_of(own, job)
+    own, reads = plan_store_reads(own, job)
     cover = _own_cover(own, scope)
     # The TiDB meta keys may be backed up by another store.
     asked = (CoveredKeys(scope.window, 0),)
@@ -281,7 +281,9 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
 
 def _own_cover(plan: Plan, scope: Scope) -> Cover:
     # Report no gaps, because other stores may cover the remaining keys.
-    covered = cover_of(plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys).covered
+    covered = compute_coverage(
+        plan, KeySet((scope.window,)), scope.start_ts, scope.has_plain_keys
+    ).covered
     return Cover(covered, ())
 
 
@@ -293,13 +295,13 @@ def _keep_valid_checkpoints(
     end = b""
     for record in parts_folder.records(job.store_id):
         span = finished_span(record, job.scope.has_plain_keys)
-        planned = whole_of(span, read.plan.ranges)
+        planned = find_containing_range(span, read.plan.ranges)
         if planned is None or span[0] < end:
             continue
         if quorum.accepts(record, state, planned.region.id):
             records.append(record)
             end = span[1]
-    kept = whole_of_records(parts_folder.backup_dir, records)
+    kept = filter_valid_checkpoints(parts_folder.backup_dir, records)
     parts_folder.keep(job.store_id, kept)
     return kept
 

@@ -12,18 +12,18 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.finalize.resume import check_same_settings, claim_info, settings_of
+from bkctl.backup.finalize.resume import build_resume_settings, check_same_settings, claim_info
 from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.parts.replica_selection import Waiting, hold
+from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import PartState, settings_digest
 from bkctl.backup.pipeline import (
+    build_backup_identity,
     find_start,
-    keep_from_gc,
-    subject_of,
+    protect_from_gc,
 )
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.cluster.replayed_store import RaftSource
@@ -98,7 +98,7 @@ class Joining:
                 str(self._request.source.path.absolute()),
             )
 
-        self._quorum = hold(
+        self._quorum = run_replica_selection(
             candidate, make, records, self._waiting, allow_minority=self._request.allow_minority
         )
         candidate.finish()
@@ -123,7 +123,7 @@ class Joining:
                 "which --part requires"
             )
         end_ts = self._request.scope.end_ts
-        if not is_over(end_ts, self._started_at * 1000, is_live=source.is_live):
+        if not is_end_ts_safely_past(end_ts, self._started_at * 1000, is_live=source.is_live):
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s "
                 f"ago, and {source.path} is in use, so commits up to that time may still be in "
@@ -138,15 +138,15 @@ class Joining:
                 "--part cannot take incremental backups of RawKV data that has no timestamps; "
                 "remove --incremental"
             )
-        subject = subject_of(request, scope, ident.cluster_id, 0)
+        subject = build_backup_identity(request, scope, ident.cluster_id, 0)
         base = find_start(request, scope, subject, self._storage)
         scope = replace(scope, start_ts=base.start_ts)
-        keep_from_gc(request, scope, ident.cluster_id, base)
+        protect_from_gc(request, scope, ident.cluster_id, base)
         folder = PartsFolder(
             self._storage, request.name or default_backup_name(scope.end_ts, scope.kind)
         )
         settings = {
-            **settings_of(request, scope, ident.cluster_id, 0, base.name),
+            **build_resume_settings(request, scope, ident.cluster_id, 0, base.name),
             PART_SETTING: True,
         }
         if request.schemas is False:
@@ -160,7 +160,7 @@ class Joining:
         return scope, base, records
 
 
-def is_over(end_ts: int, pinned_ms: float, *, is_live: bool) -> bool:
+def is_end_ts_safely_past(end_ts: int, pinned_ms: float, *, is_live: bool) -> bool:
     """Return whether a store snapshot taken at `pinned_ms` has every commit up to `end_ts`."""
     return pinned_ms >= physical_ms(end_ts) + (CLOCK_SKEW_MS if is_live else 0)
 

@@ -44,7 +44,7 @@ class PartStateStore(Protocol):
         """Record this store's state, replacing the previous one."""
 
 
-def hold(
+def run_replica_selection(
     candidate: Candidate,
     make: Make,
     records: PartStateStore,

@@ -22,14 +22,14 @@ from msgspec import Struct, field, structs
 from bkctl import __version__
 from bkctl.backup.dispatch.unchanged_files import UNCHANGED
 from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
-from bkctl.backup.finalize.report import errors_of, with_figures
+from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
-from bkctl.backup.model.key_coverage import Cover, cover_of, since_base
+from bkctl.backup.model.key_coverage import Cover, compute_coverage, since_base
 from bkctl.backup.model.range_progress import by_view
 from bkctl.backup.parts.collect_ranges import Gathered, gather
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.parts.register import is_over
+from bkctl.backup.parts.register import is_end_ts_safely_past
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
 from bkctl.backup.plan.build_plan import Regions, plan_regions
@@ -39,7 +39,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.regions.plan import BackupRange, Plan, to_raw_key
 from bkctl.regions.region_map import Skipped
-from bkctl.repository.backup_dir.recovery_point import Through
+from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, CoveredKeys, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
@@ -131,7 +131,7 @@ class _Sealing:
         report = self._report(quorum, plan, cover, gathered, base)
         self._check_done(quorum, gathered)
         if not self._allow_gaps:
-            self._problems.errors += errors_of(cover.uncovered)
+            self._problems.errors += uncovered_to_errors(cover.uncovered)
         if self._problems.errors:
             return self._refused(report)
         return SealOutcome(self._publish(report, gathered, quorum, lock), ())
@@ -171,7 +171,7 @@ class _Sealing:
             return "its API version differs from that of the other stores"
         # Use the earlier of the machine's clock and the storage's, which may report whole seconds.
         pinned_ms = min(state.pinned_ms, self._folder.recorded_ms(state.store_id) + 1000)
-        if not is_over(settings.end_ts, pinned_ms, is_live=state.is_live):
+        if not is_end_ts_safely_past(settings.end_ts, pinned_ms, is_live=state.is_live):
             return "it was backed up before --end-ts was safely past, so writes may be missing"
         return ""
 
@@ -219,7 +219,7 @@ class _Sealing:
         plan = plan_regions(regions, keys, None, is_raw=self._plain)
         if settings.kind == "incr":
             plan = since_base(plan, base.there, base.unchecked, self._plain)
-        cover = cover_of(plan, KeySet((settings.window,)), settings.start_ts, self._plain)
+        cover = compute_coverage(plan, KeySet((settings.window,)), settings.start_ts, self._plain)
         return plan, cover
 
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
@@ -321,7 +321,7 @@ class _Sealing:
             ),
             parts=gathered.notes,
         )
-        return with_figures(report, gathered.result)
+        return with_statistics(report, gathered.result)
 
     def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
         """Return the covered key ranges, each with the recovery point that its store reported."""
@@ -331,7 +331,7 @@ class _Sealing:
         for state, ranges in zip(quorum.states, views, strict=True):
             own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
             recovery_points += self._recovery_points_of_store(state, own)
-        return Through.of(recovery_points).told(cover.covered)
+        return RecoveryPoints.of(recovery_points).told(cover.covered)
 
     def _recovery_points_of_store(
         self, state: PartState, own: KeySet
@@ -411,7 +411,9 @@ def _why_not_done(report: Report | None, region_id: int) -> tuple[str, str]:
 _PLACE = "PATH"
 
 
-def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _PLACE) -> str:
+def build_part_command(
+    settings: Mapping[str, object], url: str, name: str, db: str = _PLACE
+) -> str:
     """Return the `bkctl backup --part` command line for a backup that was
     started with `settings`.
     """
@@ -444,10 +446,10 @@ def command_of(settings: Mapping[str, object], url: str, name: str, db: str = _P
 
 def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
     """Return the host and command for repeating the backup of a store with a recorded state."""
-    command = command_of(settings, url, name, state.db or _PLACE)
+    command = build_part_command(settings, url, name, state.db or _PLACE)
     return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"
 
 
 def run_first(store_id: int, settings: Mapping[str, object], url: str, name: str) -> str:
     """Return the command for backing up a store that has no recorded state."""
-    return f"on the machine of store {store_id}: {command_of(settings, url, name)}"
+    return f"on the machine of store {store_id}: {build_part_command(settings, url, name)}"

@@ -10,7 +10,13 @@ from msgspec import Struct, structs
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.unchanged_files import FindChanges, find_changes_here, without_unchanged
 from bkctl.backup.model.context import Job, ReadPlan, StoreReads
-from bkctl.backup.model.key_coverage import cover_of, limited_to, since_base, told_apart, without
+from bkctl.backup.model.key_coverage import (
+    compute_coverage,
+    disjoint_lost_keys,
+    limited_to,
+    since_base,
+    without,
+)
 from bkctl.backup.model.range_progress import by_view
 from bkctl.backup.plan.replica_checks import chosen_notes, find_troubles, replica_notes
 from bkctl.backup.worker.messages import StoreSnapshotRef
@@ -105,12 +111,12 @@ def plan_reads(
     asked = scope.asked
     if scope.keys is not None:
         plan = limited_to(plan, asked, scope.has_plain_keys)
-    lost_keys = told_apart(lost, asked)
+    lost_keys = disjoint_lost_keys(lost, asked)
     if unreadable := KeySet.of(each.keys for each in lost_keys if each.region_id):
         asked -= unreadable
         plan = limited_to(plan, asked, scope.has_plain_keys)
-    plan, reads = reads_of(plan, job, find)
-    cover = cover_of(plan, asked, scope.start_ts, scope.has_plain_keys)
+    plan, reads = plan_store_reads(plan, job, find)
+    cover = compute_coverage(plan, asked, scope.start_ts, scope.has_plain_keys)
     cover = structs.replace(cover, covered=without(cover.covered, lost_keys))
     has_schemas = find_schemas(job, reads, cover.covered)
     return ReadPlan(
@@ -168,7 +174,7 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
     return found
 
 
-def reads_of(
+def plan_store_reads(
     plan: Plan, job: Job, find: FindChanges = find_changes_here
 ) -> tuple[Plan, tuple[StoreReads, ...]]:
     """Return the plan without its unchanged ranges, and the snapshot and files

@@ -27,7 +27,7 @@ from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet, UncoveredKeys
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.open_store import Source
-from bkctl.store.snapshot.probe_process import store_died
+from bkctl.store.snapshot.probe_process import reader_death_error
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -69,7 +69,7 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
             raise UsageError(f"--skip-damaged cannot be used with {what}")
 
 
-def take_losses(
+def find_corruption_losses(
     job: Job, found: CheckedPlan, is_cancelled: Callable[[], bool]
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
     """With `--skip-damaged`, return the plan and the keys that must be omitted from it.
@@ -152,7 +152,7 @@ def _find_values(
                 found = KeyRange(*keys)
                 yield UncoveredKeys(found, 0, _why(keys_span(found, is_plain)[0], lost))
     except HelperDiedError as e:
-        raise store_died(source.path, e) from None
+        raise reader_death_error(source.path, e) from None
     finally:
         helper.close()
 
@@ -193,7 +193,7 @@ def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
     return source.add_file("hidden", HiddenKeys(lost, scope.families).write())
 
 
-def give_up(
+def retry_without_corrupt_keys(
     result: RunResult, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
 ) -> RunResult:
     """Retry the ranges that failed on corruption without the failing keys; return the merged

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from bkctl.cluster.stores import Stores
 
 
-class Opened:
+class RenewableStores:
     """A context manager that holds open `stores` and can replace their
     snapshots with newer ones.
     """

@@ -22,7 +22,7 @@ from bkctl.regions.renew import Renewed, renew
 if TYPE_CHECKING:
     from bkctl.backup.model.request import BackupRequest, RegionMapLoader
     from bkctl.backup.model.scope import Scope
-    from bkctl.backup.plan.open_stores import Opened
+    from bkctl.backup.plan.open_stores import RenewableStores
     from bkctl.cluster.stores import Stores
 
 MAX_AGAIN = 3
@@ -34,7 +34,7 @@ _POLL_SECONDS = 0.1
 _SHOWN = 5
 
 
-class Wanted(Struct, frozen=True):
+class PlanInput(Struct, frozen=True):
     """The input for planning: a range of raw user keys, and the function that loads the Region map.
 
     `store_id` is None if unknown. `asks_pd` means that `load` queries PD on each call and may
@@ -50,14 +50,14 @@ class Wanted(Struct, frozen=True):
     pause: Callable[[float], None] = time.sleep
 
 
-def wanted_by(
+def build_plan_input(
     request: BackupRequest,
     scope: Scope,
     store_id: int,
     is_cancelled: Callable[[], bool] = lambda: False,
-) -> Wanted:
+) -> PlanInput:
     """Build the planning input for a backup of `scope`; `store_id` is 0 if unknown."""
-    return Wanted(
+    return PlanInput(
         request.load_regions,
         (scope.start_key, scope.end_key),
         store_id or None,
@@ -67,7 +67,7 @@ def wanted_by(
     )
 
 
-def plan_and_check(opened: Opened, wanted: Wanted) -> CheckedPlan:
+def plan_and_check(opened: RenewableStores, wanted: PlanInput) -> CheckedPlan:
     """Return a plan checked against the stores, rebuilding it while the Region map is outdated.
 
     Errors of the Region map loader and of opening the stores propagate.
@@ -104,7 +104,7 @@ def _is_contradicted(found: CheckedPlan) -> bool:
     return any(each.kind in _CHANGED for each in found.refused)
 
 
-def _regions_of(stores: Stores, wanted: Wanted) -> Regions:
+def _regions_of(stores: Stores, wanted: PlanInput) -> Regions:
     chosen = stores.regions
     if chosen is not None:
         return Regions(chosen.region_map, chosen.skipped, chosen)
@@ -112,19 +112,19 @@ def _regions_of(stores: Stores, wanted: Wanted) -> Regions:
     return Regions(region_map, tuple(passed_over))
 
 
-def _plan(regions: Regions, stores: Stores, wanted: Wanted) -> CheckedPlan:
+def _plan(regions: Regions, stores: Stores, wanted: PlanInput) -> CheckedPlan:
     plan = plan_regions(regions, wanted.window, wanted.store_id, is_raw=wanted.is_raw)
     return CheckedPlan(regions, plan, tuple(find_refused(plan, regions, stores, wanted.store_id)))
 
 
-def _wait(wanted: Wanted) -> None:
+def _wait(wanted: PlanInput) -> None:
     for _ in range(round(_PAUSE_SECONDS / _POLL_SECONDS)):
         if not wanted.is_cancelled():
             wanted.pause(_POLL_SECONDS)
 
 
 def _by_own_records(
-    found: CheckedPlan, stores: Stores, wanted: Wanted
+    found: CheckedPlan, stores: Stores, wanted: PlanInput
 ) -> tuple[CheckedPlan, tuple[str, ...]]:
     """Rebuild the plan from the store's Region metadata where that is safe;
     return it with notes.

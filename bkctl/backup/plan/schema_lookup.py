@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares
 from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.lock_retry import LOCKED
-from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.model.key_coverage import compute_coverage
 from bkctl.backup.plan.build_plan import Regions, find_refused, plan_regions, view_of
 from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, BackupTask
 from bkctl.cluster.stores import Stores
@@ -38,7 +38,7 @@ _FOLDER, _NAME = "bkctl-schemas-", "schemas"
 
 
 @contextlib.contextmanager
-def peek_schemas(
+def open_store_schemas(
     stores: Stores,
     regions: Regions,
     end_ts: int,
@@ -62,7 +62,7 @@ def peek_schemas(
     store_id = stores.ident.store_id or None
     plan = plan_regions(regions, window, store_id, is_raw=False)
     refused = find_refused(plan, regions, stores, store_id)
-    uncovered = cover_of(plan, KeySet((KeyRange(*window),)), 0, is_raw=False).uncovered
+    uncovered = compute_coverage(plan, KeySet((KeyRange(*window),)), 0, is_raw=False).uncovered
     if stores.ident.api_version != API_V1 or refused or uncovered:
         reason = refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
         raise SourceError(

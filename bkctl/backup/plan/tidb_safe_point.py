@@ -53,7 +53,7 @@ def stored_safe_point(stores: Stores) -> int | None:
     return max(safe_points, default=None)
 
 
-def point_to_ask(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
+def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
     """Return the GC safe point recorded in the stores; None if there is none or
     options supply one.
     """
@@ -62,9 +62,9 @@ def point_to_ask(request: BackupRequest, scope: Scope, stores: Stores) -> int | 
     return stored_safe_point(stores) if may_have_schemas_in(stores) else None
 
 
-def refuse_collected(request: BackupRequest, scope: Scope, stores: Stores) -> None:
+def check_stored_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> None:
     """Raise UsageError if the GC safe point recorded in the stores is past the end timestamp."""
-    if (point := point_to_ask(request, scope, stores)) is not None:
+    if (point := fallback_safe_point(request, scope, stores)) is not None:
         check_gc_safe_point(point, 0, scope.end_ts)
 
 

@@ -31,7 +31,7 @@ from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.lock_resolution import DecidedLocks, Decider, LockDecider
 from bkctl.process import heartbeat
 from bkctl.process.events import PhaseSeconds
-from bkctl.process.shortage import what_failed
+from bkctl.process.shortage import describe_failure
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -240,7 +240,7 @@ class JobRun:
     def tell(self) -> bool:
         """Report the ranges whose files are all saved, and return whether the job is finished."""
         _saves.forget()
-        self.tell_saved(wait=False)
+        self.report_saved(wait=False)
         if self._saving:
             return False
         if self in _ending:
@@ -250,7 +250,7 @@ class JobRun:
 
     def wait(self) -> None:
         """Wait until all files are saved, and report the remaining ranges."""
-        self.tell_saved(wait=True)
+        self.report_saved(wait=True)
         self.tell()
 
     def _scan(self, place: int) -> None:
@@ -259,7 +259,7 @@ class JobRun:
         self._emit(RangeStarted(number))
         started_at = time.monotonic()
         try:
-            self.task.note_at_hand(brange.view)
+            self.task.note_current_store(brange.view)
             database, _, saver = _opened.get(self.task, brange.view)
             opened = time.monotonic()
             decided: list[DecidedLock] = []
@@ -274,7 +274,7 @@ class JobRun:
                 raise
             self._emit(RangeFailed(number, e.kind, str(e), e.raw_key))
         except (OSError, MemoryError) as e:
-            self._emit(RangeFailed(number, "other", what_failed(e)))
+            self._emit(RangeFailed(number, "other", describe_failure(e)))
         else:
             scanned = time.monotonic()
             seconds = opened - started_at, scanned - opened
@@ -293,7 +293,7 @@ class JobRun:
             )
             if len(self._scanned) >= _SHARED_RANGES or scanned - self._since >= _REPORT_SECONDS:
                 self._save()
-        self.tell_saved(wait=False)
+        self.report_saved(wait=False)
 
     def _save(self) -> None:
         """Start saving the files and checkpoints of the scanned ranges."""
@@ -307,7 +307,7 @@ class JobRun:
         pending.add_done_callback(lambda _: _saves.notify())
         gc.collect(0)
 
-    def tell_saved(self, *, wait: bool) -> None:
+    def report_saved(self, *, wait: bool) -> None:
         """Report the ranges whose files are all saved; with `wait`, block until all ranges are
         saved.
         """
@@ -336,7 +336,7 @@ class JobRun:
                 self._emit(RangeAdvanced(number, kvs, plain_bytes))
                 self._save()
                 for run in (*_ending, self):
-                    run.tell_saved(wait=False)
+                    run.report_saved(wait=False)
 
         return advance
 
@@ -345,7 +345,7 @@ def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
     if isinstance(outcome, BkctlError):
         return RangeFailed(one.number, outcome.kind, str(outcome))
     if isinstance(outcome, (OSError, MemoryError)):
-        return RangeFailed(one.number, "storage", what_failed(outcome))
+        return RangeFailed(one.number, "storage", describe_failure(outcome))
     seconds = PhaseSeconds(one.snapshot_seconds, one.scan_seconds, outcome.seconds)
     return RangeDone(
         one.number,
@@ -368,7 +368,7 @@ def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRu
     gc.disable()
     for earlier in _ending:
         if earlier.task != job.task:  # it may use a different storage
-            earlier.tell_saved(wait=True)
+            earlier.report_saved(wait=True)
     _saves.open()
     run = JobRun(job, emit, cancelled)
     run.run()

@@ -162,7 +162,7 @@ class BackupTask(Struct, frozen=True):
         """
         return None
 
-    def note_at_hand(self, view: int) -> None:
+    def note_current_store(self, view: int) -> None:
         """Record which store RocksDB is about to read, for the error message if it crashes."""
         heartbeat.note(str(self.views[view].source))
 

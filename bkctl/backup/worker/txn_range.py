@@ -21,15 +21,15 @@ from bkctl.errors import BkctlError, CancelledError
 from bkctl.mvcc.entries.key_digest import SIZE as KEY_SUM_SIZE
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.lock import DecidedLock
-from bkctl.mvcc.format.version_batch import timestamps_of
-from bkctl.mvcc.scan.changed_scan import ChangedScanner, OtherPastError
+from bkctl.mvcc.format.version_batch import decode_timestamps
+from bkctl.mvcc.scan.changed_scan import BaseMismatchError, ChangedScanner
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.batch_reader import ChainRecords
 from bkctl.storage.base import Storage
 from bkctl.store.db.database import Database
-from bkctl.store.db.range_files import holders_of
+from bkctl.store.db.range_files import fingerprint_range_files
 
 # GC affects some key ranges of a store and not others, so past successes earn limited credit.
 _MOST_CREDIT = 4
@@ -137,7 +137,7 @@ class Ranges:
             files = self._files_of(place, saver)
             try:
                 pending = self._fill(files, scanner, brange, database, advance)
-            except OtherPastError:
+            except BaseMismatchError:
                 files.discard()
                 raise
             base.credit += 1 if key_sum else _CREDIT_WITHOUT_TRYING
@@ -148,7 +148,7 @@ class Ranges:
         base = self._open_base()
         try:
             return alone(brange.content[:KEY_SUM_SIZE] if base.credit >= 0 else b"")
-        except OtherPastError:
+        except BaseMismatchError:
             base.credit = min(base.credit, _MOST_CREDIT) - 1
         return alone()
 
@@ -170,13 +170,13 @@ class Ranges:
         if not brange.content or database.scan("lock", *bounds).take(1):
             return False
         known, holders = brange.content[:KEY_SUM_SIZE], brange.content[KEY_SUM_SIZE:]
-        if holders and holders == holders_of(database, "write", *bounds):
+        if holders and holders == fingerprint_range_files(database, "write", *bounds):
             return True
         scanner = EntryScanner(database, *bounds, 0, task.end_ts, deletes_after=task.start_ts)
         shown = KeySum(task.content_key)
         for keys, _ in scanner.shown():
             advance(0, 0)
-            if (timestamps_of(keys) > np.uint64(task.start_ts)).any():
+            if (decode_timestamps(keys) > np.uint64(task.start_ts)).any():
                 return False
             shown.add(keys)
         self.newest_ts = max(self.newest_ts, scanner.newest_ts)
@@ -191,7 +191,9 @@ class Ranges:
         """
         if scanner.newest_ts > self._task.end_ts:
             return b""
-        return holders_of(database, "write", brange.data_start_key, brange.data_end_key)
+        return fingerprint_range_files(
+            database, "write", brange.data_start_key, brange.data_end_key
+        )
 
     def _fill(
         self,

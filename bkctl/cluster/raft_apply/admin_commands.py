@@ -16,7 +16,7 @@ from bkctl.cluster.raft_apply.replica import (
     ContradictionError,
     RejectedError,
     Replica,
-    copy_of,
+    copy_region,
 )
 from bkctl.codec.proto import eraftpb_pb2, metapb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 
@@ -29,7 +29,7 @@ def change_peer(replica: Replica, request: _Admin) -> None:
     """Apply a ChangePeer command, the older form that changes a single peer."""
     _require(request, "change_peer")
     change = request.change_peer
-    region, peer = copy_of(replica.region), change.peer
+    region, peer = copy_region(replica.region), change.peer
     _bump_epoch(region, conf_ver=1)
     known = _find_peer(region, peer.store_id)
     if change.change_type == eraftpb_pb2.AddNode:
@@ -54,7 +54,7 @@ def change_peer_v2(replica: Replica, request: _Admin) -> None:
     """
     _require(request, "change_peer_v2")
     changes = request.change_peer_v2.changes
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     if changes:
         for change in changes:
             _change_one(region, change, enters_joint=len(changes) > 1)
@@ -123,7 +123,7 @@ def split(
         requests, right_derive = [request.split], request.split.right_derive
     else:
         requests, right_derive = list(request.splits.requests), request.splits.right_derive
-    derived = copy_of(replica.region)
+    derived = copy_region(replica.region)
     _check_split(requests, derived)
     _bump_epoch(derived, version=len(requests))
     keys = [each.split_key for each in requests]
@@ -170,7 +170,7 @@ def prepare_merge(replica: Replica, request: _Admin, index: int) -> None:
         raise ContradictionError(
             "starts a merge that needs Raft log entries that are already compacted"
         )
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     _bump_epoch(region, version=1, conf_ver=1)
     merge_state = raft_serverpb_pb2.MergeState(min_index=prepare.min_index, commit=index)
     merge_state.target.CopyFrom(prepare.target)
@@ -186,7 +186,7 @@ def commit_merge(
         raise ContradictionError(
             f"merges Region {expected_source.id}, which is not ready for the merge on this store"
         )
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     region.region_epoch.version = max(
         expected_source.region_epoch.version, region.region_epoch.version
     )
@@ -197,7 +197,7 @@ def commit_merge(
         region.start_key = expected_source.start_key
     merge_state = raft_serverpb_pb2.MergeState()
     merge_state.target.CopyFrom(replica.region)
-    source.become(copy_of(expected_source), TOMBSTONE, merge_state)
+    source.become(copy_region(expected_source), TOMBSTONE, merge_state)
     replica.become(region)
 
 
@@ -207,14 +207,14 @@ def rollback_merge(replica: Replica, request: _Admin) -> None:
     commit_index = request.rollback_merge.commit
     if replica.state != MERGING or merge_state is None or merge_state.commit != commit_index:
         raise ContradictionError("rolls back a merge that the Region is not in")
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     _bump_epoch(region, version=1)
     replica.become(region)
 
 
 def flashback(replica: Replica, request: _Admin) -> None:
     """Apply the start or the end of a flashback."""
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     region.is_in_flashback = request.cmd_type == raft_cmdpb_pb2.PrepareFlashback
     region.flashback_start_ts = request.prepare_flashback.start_ts if region.is_in_flashback else 0
     replica.become(region)
@@ -223,7 +223,7 @@ def flashback(replica: Replica, request: _Admin) -> None:
 def switch_witnesses(replica: Replica, request: _Admin) -> None:
     """Switch peers to or from the witness role; a former witness then waits for its data."""
     _require(request, "switch_witnesses")
-    region = copy_of(replica.region)
+    region = copy_region(replica.region)
     own = replica.peer
     state = NORMAL
     switches = request.switch_witnesses.switch_witnesses

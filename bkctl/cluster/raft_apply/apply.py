@@ -19,12 +19,16 @@ from msgspec import Struct
 
 from bkctl.cluster.raft_apply import admin_commands as admin
 from bkctl.cluster.raft_apply.kv import KvStore
-from bkctl.cluster.raft_apply.log_position import LogPosition, find_stand, initial_apply_state
+from bkctl.cluster.raft_apply.log_position import (
+    LogPosition,
+    find_log_position,
+    initial_apply_state,
+)
 from bkctl.cluster.raft_apply.replica import ContradictionError, RejectedError, Replica
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
 from bkctl.cluster.raft_apply.unapplied import complete_through
 from bkctl.cluster.raft_apply.write_commands import FindSst, Writer
-from bkctl.cluster.raft_log.log import RaftLog, command_of
+from bkctl.cluster.raft_log.log import RaftLog, parse_command
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.errors import CorruptionError
 
@@ -63,7 +67,7 @@ class ApplyProgress(Struct):
         return 0 if where is None else max(0, where.last_index - self.replica.applied)
 
 
-HowFar = Callable[[Replica, LogPosition], int]
+ApplyLimit = Callable[[Replica, LogPosition], int]
 """Returns the index to apply up to; called again after each command that changes the Region."""
 
 _Steps = Generator[Any, None, None]
@@ -82,7 +86,7 @@ class Applier:
         kv: KvStore,
         log: RaftLog,
         replicas: Replicas,
-        passes: Sequence[HowFar],
+        passes: Sequence[ApplyLimit],
         find_sst: FindSst,
     ) -> None:
         """Prepare to apply `log` to `kv` in `passes`, each of which covers all Regions.
@@ -171,7 +175,7 @@ class Applier:
             replica.check_own_peer()
             if replica.has_log:
                 # Even for a replica that applies no entries, because its log may be the newest.
-                progress.log_position = find_stand(replica, self._log)
+                progress.log_position = find_log_position(replica, self._log)
         except CorruptionError as e:
             progress.trouble = e
         return self._continue_apply(progress)
@@ -219,7 +223,7 @@ class Applier:
                 replica, entry, f"the entry with index {replica.applied + 1} was expected here"
             )
         try:
-            command = command_of(entry)
+            command = parse_command(entry)
             if command is not None:
                 replica.check(command)
                 if not command.HasField("admin_request"):

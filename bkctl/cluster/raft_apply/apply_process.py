@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
-from bkctl.cluster.raft_apply.apply import Applier, ApplyProgress, HowFar
-from bkctl.cluster.raft_apply.log_position import LogPosition, find_stand
+from bkctl.cluster.raft_apply.apply import Applier, ApplyLimit, ApplyProgress
+from bkctl.cluster.raft_apply.log_position import LogPosition, find_log_position
 from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, TOMBSTONE, Replica
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus, status_of_replica
 from bkctl.cluster.raft_apply.stored_replicas import Replicas
@@ -213,7 +213,7 @@ class _OpenLog:
 
     def _position(self, replica: Replica) -> ApplyProgress:
         try:
-            return ApplyProgress(replica, find_stand(replica, self._log))
+            return ApplyProgress(replica, find_log_position(replica, self._log))
         except CorruptionError as e:
             return ApplyProgress(replica, trouble=e)
 
@@ -226,7 +226,7 @@ class _OpenLog:
         return Applier(self.kv, self._log, self._replicas(), passes, find).apply_all()
 
 
-def _with_decided_regions(usual: HowFar, decided: Mapping[int, int]) -> HowFar:
+def _with_decided_regions(usual: ApplyLimit, decided: Mapping[int, int]) -> ApplyLimit:
     """Wrap the limit `usual` so that the logs of the Regions in `decided` are
     applied to the end.
     """
@@ -310,7 +310,7 @@ def _everything(replica: Replica, log_position: LogPosition) -> int:
     return log_position.last_index
 
 
-_PASSES: dict[RaftLogMode, tuple[HowFar, ...]] = {
+_PASSES: dict[RaftLogMode, tuple[ApplyLimit, ...]] = {
     RaftLogMode.COMMITTED: (_committed,),
     RaftLogMode.ALL: (_committed, _everything),
 }

@@ -15,14 +15,14 @@ from pathlib import Path
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.sst.check.validation import check_sound
+from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
-from bkctl.store.datadir.snapshot_files import OWN, ViewFiles, note_added
+from bkctl.store.datadir.snapshot_files import OWN, SnapshotFiles, note_added
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, LogPiece
-from bkctl.store.snapshot.wal_replay import flush_here
+from bkctl.store.snapshot.wal_replay import flush_logs_in_process
 
 _BUFFER_BYTES = 8 << 20
 _RECORD_BYTES = 100
@@ -42,7 +42,7 @@ class EncryptedKv:
         `open_file` opens any file of the store. Raise CorruptionError if the snapshot is corrupt.
         """
         self._db_dir, self._source, self._open_file = db_dir, source, open_file
-        self._files = ViewFiles(db_dir)
+        self._files = SnapshotFiles(db_dir)
         state = Tables(db_dir, self._files).state()
         self._ids = {family.name: family.id for family in state.family_logs}
         keys = self._files.keys
@@ -66,7 +66,7 @@ class EncryptedKv:
     def ingest(self, family: str, path: Path, name: str) -> None:
         """Ingest an SST file by writing its key-value pairs one by one."""
         with self._open_file(path) as reader:
-            check_sound(reader, f"import/{name}")
+            validate_sst(reader, f"import/{name}")
             for key, value in SstReader(reader, f"import/{name}").entries():
                 self._write(family, key, value)
 
@@ -144,7 +144,9 @@ class EncryptedKv:
         write_batch = head + count.to_bytes(_COUNT_SIZE, "little") + batch
         log = max([*state.known_numbers, *(family.log_number for family in state.family_logs)]) + 1
         piece = LogPiece({log: [write_batch]}, len(write_batch))
-        files, last = self._writer.replay(piece, lambda folder: flush_here(folder, self._source))
+        files, last = self._writer.replay(
+            piece, lambda folder: flush_logs_in_process(folder, self._source)
+        )
         self._writer.add(files, max(last, state.last_sequence + count))
         self._database = self._open()
 

@@ -35,7 +35,7 @@ def initial_apply_state() -> raft_serverpb_pb2.RaftApplyState:
     return state
 
 
-def find_stand(replica: Replica, log: RaftLog) -> LogPosition:
+def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
     """Return a replica's log position, from its apply state and its Raft log.
 
     Raise CorruptionError, in TiKV's words, if the two are inconsistent, which means lost writes.

@@ -17,8 +17,8 @@ from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import Replayer, SourceOptions
-from bkctl.store.snapshot.probe_process import store_died
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.probe_process import reader_death_error
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 if TYPE_CHECKING:
@@ -69,14 +69,14 @@ class RaftReplayer(Replayer):
         if self.place is not None:
             self._helper.start()
 
-    def pinned(self, view: PinnedView) -> None:
+    def pinned(self, view: StoreSnapshot) -> None:
         if self.place is not None:
             from bkctl.cluster.raft_apply.apply_process import PinLog
 
             point_in_time = self._options.point_in_time
             self._ask(PinLog(self.place, view.folder, view.is_live, point_in_time, self._at_rest))
 
-    def has_work(self, view: PinnedView) -> bool:
+    def has_work(self, view: StoreSnapshot) -> bool:
         return view.has_wal or self.place is not None
 
     def replay(self, folder: Path, source: Path) -> None:
@@ -129,7 +129,7 @@ class RaftReplayer(Replayer):
             return list(self._helper.ask(request))
         except HelperDiedError as e:
             if e.is_crash:
-                raise store_died(self._source, e) from None
+                raise reader_death_error(self._source, e) from None
             raise WorkerDiedError(
                 f"{self._source}: the process that applies the Raft log exited unexpectedly: {e}"
             ) from None

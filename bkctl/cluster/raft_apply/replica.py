@@ -163,7 +163,7 @@ class Replica(Struct):
         return record
 
 
-def copy_of(region: metapb_pb2.Region) -> metapb_pb2.Region:
+def copy_region(region: metapb_pb2.Region) -> metapb_pb2.Region:
     """Return a mutable copy of a Region message."""
     copy = metapb_pb2.Region()
     copy.CopyFrom(region)

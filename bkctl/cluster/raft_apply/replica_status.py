@@ -177,7 +177,7 @@ def _role(peer: metapb_pb2.Peer | None) -> str:
     }[peer.role]
 
 
-def refuse_troubled(replica_statuses: Iterable[ReplicaStatus]) -> None:
+def raise_for_replay_errors(replica_statuses: Iterable[ReplicaStatus]) -> None:
     """Raise CorruptionError for the first replica whose Raft log could not be applied, if any."""
     for replica_status in replica_statuses:
         if replica_status.trouble:

@@ -21,7 +21,7 @@ from rocksdict import (
 )
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.sst.check.validation import check_sound
+from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.db.rocksdb_options import rocksdb_options
@@ -101,7 +101,7 @@ class RocksKv:
     def ingest(self, family: str, path: Path, name: str) -> None:
         """Validate an SST file, because RocksDB trusts its content, and ingest it."""
         with FileReader(path) as reader:
-            check_sound(reader, f"import/{name}")
+            validate_sst(reader, f"import/{name}")
         self._write()
         options = IngestExternalFileOptions()
         options.set_move_files(False)

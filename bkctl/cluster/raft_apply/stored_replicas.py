@@ -16,7 +16,7 @@ from bkctl.cluster.raft_apply.replica import RAFT_INIT_LOG_INDEX, Replica
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError
-from bkctl.regions.local_state import damaged_record, region_state_key
+from bkctl.regions.local_state import corrupt_record_error, region_state_key
 
 RAFT = "raft"
 """The column family."""
@@ -125,7 +125,7 @@ class Replicas:
             if record.region.id != region_id:
                 raise CorruptionError(f"the record describes Region {record.region.id} instead")
         except CorruptionError as e:
-            raise damaged_record(region_id, e) from None
+            raise corrupt_record_error(region_id, e) from None
         replica = Replica(record.region, self._store_id, record.state)
         if record.HasField("merge_state"):
             replica.merge_state = record.merge_state

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from bkctl.cluster.raft_apply.write_commands import WRITE
-from bkctl.cluster.raft_log.log import command_of
+from bkctl.cluster.raft_log.log import parse_command
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
@@ -52,7 +52,7 @@ def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:
     """Return the lowest timestamp that the entries write or lock; 0 for a change without one."""
     least: int | None = None
     for entry in islice(entries, _MAX_ENTRIES):
-        command = command_of(entry)
+        command = parse_command(entry)
         if command is None:
             continue
         if command.HasField("admin_request"):

@@ -32,10 +32,10 @@ from bkctl.cluster.raft_log.directory import LogFiles
 from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 from bkctl.cluster.raft_log.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
-from bkctl.cluster.raft_log.region_index import RegionTable, place_of, split_place
+from bkctl.cluster.raft_log.region_index import RegionTable, pack_place, split_place
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.process.folders import making_files
+from bkctl.process.folders import temp_file_errors
 
 _ATTEMPTS = 20
 _STORE = 0
@@ -199,7 +199,7 @@ def _replay_file(replay: Replay, walk: Walk, file: LogFile, slot: int) -> None:
     take = replay.append if file.id.queue is Queue.APPEND else replay.rewrite
     for offset, items in walk:
         try:
-            take(items, place_of(slot, offset))
+            take(items, pack_place(slot, offset))
         except CorruptionError as e:
             raise CorruptionError(f"{file.path}: the log batch at offset {offset}: {e}") from None
 
@@ -222,14 +222,14 @@ def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: P
     none = np.zeros(0, np.uint64)
     old = np.unique(np.concatenate([none, *(np.array(table.places) for table in tables)]))
     new = np.zeros(len(old), np.uint64)
-    with making_files(folder):
+    with temp_file_errors(folder):
         descriptor, name = tempfile.mkstemp(prefix="raft-", dir=folder)
         with open(descriptor, "wb") as copy:
             reader = PlainFile(Path(name))
             os.unlink(name)
             try:
                 for number, place in enumerate(old.tolist()):
-                    new[number] = place_of(_SLOT, copy.tell())
+                    new[number] = pack_place(_SLOT, copy.tell())
                     stored, signature = blocks.stored(place)[0], blocks.signature(place)
                     signed = int.from_bytes(stored[-CHECKSUM_SIZE:], "little")
                     copy.write(stored[:-CHECKSUM_SIZE])

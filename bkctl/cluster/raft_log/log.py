@@ -157,7 +157,7 @@ def parse_entry(data: bytes, region_id: int, index: int, where: str) -> eraftpb_
     return entry
 
 
-def command_of(entry: eraftpb_pb2.Entry) -> Command | None:
+def parse_command(entry: eraftpb_pb2.Entry) -> Command | None:
     """Return the command in a Raft entry, or None if it is empty; raise
     CorruptionError if invalid.
     """

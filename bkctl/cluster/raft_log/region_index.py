@@ -2,7 +2,7 @@
 entries.
 
 Entries are indexed as runs of consecutive entries in one batch. A run is two numbers, its first
-index and its place (`place_of`: the file and the batch's offset), and extends to the next run.
+index and its place (`pack_place`: the file and the batch's offset), and extends to the next run.
 Memory use is thus proportional to the number of batches with needed entries. An entry's own offset
 is read from its batch on demand.
 
@@ -26,7 +26,7 @@ class HoleError(Exception):
     """A Region's log entries have a gap, so some entries were lost."""
 
 
-def place_of(slot: int, offset: int) -> int:
+def pack_place(slot: int, offset: int) -> int:
     """Pack a file's index in the file list and a batch's offset into one integer, its "place"."""
     return slot << _OFFSET_BITS | offset
 

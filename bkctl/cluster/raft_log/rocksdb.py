@@ -20,7 +20,7 @@ from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.db.database import Database
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import flush_logs
 
 _FAMILY = "default"
@@ -98,8 +98,8 @@ class PinnedRaftRocks:
     def __init__(
         self, layout: StoreLayout, work_dir: Path | None = None, *, point_in_time: bool = False
     ) -> None:
-        """Snapshot the database like a KV store; see `PinnedView` for the errors."""
-        self._view = PinnedView(layout, work_dir, point_in_time=point_in_time)
+        """Snapshot the database like a KV store; see `StoreSnapshot` for the errors."""
+        self._view = StoreSnapshot(layout, work_dir, point_in_time=point_in_time)
         self._database: Database | None = None
 
     def __enter__(self) -> PinnedRaftRocks:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from bkctl.commands.runtime.table_names import know_tables
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
@@ -103,10 +103,10 @@ def log_resumable(report: Report) -> None:
         )
 
 
-def know_tables_of(report: Report, storage: StorageSpec, cipher: Cipher | None) -> None:
+def load_report_table_names(report: Report, storage: StorageSpec, cipher: Cipher | None) -> None:
     """Load table names from a backup, even an unfinished one, to show keys by table name."""
     if report.is_published:
-        know_tables(storage, report.name, cipher)
+        load_table_names(storage, report.name, cipher)
         return
     from bkctl.repository.backup_dir.checkpoint import read_checkpoints
     from bkctl.repository.backup_dir.directory import BackupDir

@@ -13,8 +13,8 @@ from bkctl.commands.framework.declare import (
     ProgressMode,
     RateLimit,
     ReadAll,
-    bytes_a_second,
     option,
+    parse_rate_limit,
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -248,7 +248,7 @@ class BackupOptions(OptionGroup, frozen=True):
         UsageError if invalid.
         """
         from bkctl.backup.dispatch.lock_retry import Timeout
-        from bkctl.backup.dispatch.resolve_locks import LivingCluster
+        from bkctl.backup.dispatch.resolve_locks import OnlineCluster
         from bkctl.backup.model.request import BackupRequest
         from bkctl.backup.model.scope import Scope
 
@@ -259,8 +259,10 @@ class BackupOptions(OptionGroup, frozen=True):
         first_key, last_key = (
             keys.window_of(pd, tls, is_raw=raw.raw) if read_window is None else (b"", b"")
         )
-        cluster = None if pd is None else LivingCluster(pd, tls)
-        is_asked_more = keys.has_name or self.regions_from == "pd" or bool(self.locks.resolve_locks)
+        cluster = None if pd is None else OnlineCluster(pd, tls)
+        pd_has_other_use = (
+            keys.has_name or self.regions_from == "pd" or bool(self.locks.resolve_locks)
+        )
         return BackupRequest(
             source=stores[0],
             others=tuple(stores[1:]),
@@ -281,7 +283,7 @@ class BackupOptions(OptionGroup, frozen=True):
             resume_newest=self.naming.resume and window.ends_by_clock,
             incremental=self.following.incremental,
             full_every=_seconds("--full-every", self.following.full_every),
-            gc_safe_point=self.collection.safe_point(cluster, is_asked_more=is_asked_more),
+            gc_safe_point=self.collection.safe_point(cluster, pd_has_other_use=pd_has_other_use),
             gc_hold=self.collection.hold(cluster),
             wait_locks=None if waits is None else Timeout(waits),
             wait_lock=self.wait_lock or 0,
@@ -292,7 +294,7 @@ class BackupOptions(OptionGroup, frozen=True):
             schemas=self.schemas,
             tables=table_filter(self.tables),
             allow_gaps=self.allow_gaps,
-            rate_limit=bytes_a_second(self.rate_limit),
+            rate_limit=parse_rate_limit(self.rate_limit),
             read_window=read_window,
             compared=self.compared(),
         )

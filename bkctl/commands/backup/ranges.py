@@ -10,7 +10,7 @@ import typer
 from msgspec import Struct, structs
 
 from bkctl.backup.model.scope import Scope
-from bkctl.backup.plan.open_stores import Opened
+from bkctl.backup.plan.open_stores import RenewableStores
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ReadAll, option, required
 from bkctl.commands.options.key_range import KeysOfKeyspace
@@ -154,7 +154,7 @@ def ranges(
 @contextlib.contextmanager
 def _opened(
     opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
-) -> Iterator[Opened | None]:
+) -> Iterator[RenewableStores | None]:
     """Open the stores with the same checks as a backup, or yield None if there are none."""
     if not opening:
         yield None
@@ -170,7 +170,7 @@ def _opened(
             raise
         return stores
 
-    with Opened(open_them) as opened:
+    with RenewableStores(open_them) as opened:
         yield opened
 
 
@@ -190,7 +190,7 @@ class _Shown(Struct, frozen=True):
 
 def _make_plan(
     choice: str,
-    opened: Opened | None,
+    opened: RenewableStores | None,
     asked_id: int | None,
     scope: Scope,
     pd: str | None,
@@ -200,14 +200,14 @@ def _make_plan(
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
     from bkctl.backup.plan.build_plan import Regions, plan_regions
-    from bkctl.backup.plan.replan import Wanted, plan_and_check
+    from bkctl.backup.plan.replan import PlanInput, plan_and_check
 
     if opened is None:
         region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
         regions = Regions(region_map, tuple(without_data))
         return _Shown(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
     load = region_map_loader(choice, asked_id, pd, tls)
-    found = plan_and_check(opened, Wanted(load, keys, store_id, plain, choice == "pd"))
+    found = plan_and_check(opened, PlanInput(load, keys, store_id, plain, choice == "pd"))
     stores = opened.stores
     for note in found.notes:
         log.info("planned", note)
@@ -248,13 +248,15 @@ def _with_tables(
         return shown
     from bkctl.backup.dispatch.local_executor import backup_workers
     from bkctl.backup.model.key_coverage import limited_to
-    from bkctl.backup.plan.schema_lookup import peek_schemas
+    from bkctl.backup.plan.schema_lookup import open_store_schemas
     from bkctl.tidb.schema.table_names import TableNames
 
     try:
         with (
             backup_workers(1) as workers,
-            peek_schemas(stores, shown.regions, end_ts, workers, work_dir=work_dir) as schemas,
+            open_store_schemas(
+                stores, shown.regions, end_ts, workers, work_dir=work_dir
+            ) as schemas,
         ):
             naming.use(TableNames.of(schemas.all_tables()))
             if choose is None:
@@ -286,7 +288,7 @@ def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
         tables.print_plan(page, shown.plan, shown.plain, shown.chosen)
         page.line(f"window: {_describe_scope(scope)}")
         if shown.replica_statuses:
-            page.line(tables.replicas_in_short(shown.replica_statuses))
+            page.line(tables.summarize_replicas(shown.replica_statuses))
 
 
 def _describe_scope(scope: Scope) -> str:

@@ -15,11 +15,11 @@ from bkctl.backup.finalize.report import failed_report
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.tso import format_ts
-from bkctl.commands.backup.log import know_tables_of, log_ending, log_resumable
+from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.framework.declare import ProgressMode, notify
 from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.backup_reporting import Watch
-from bkctl.commands.runtime.job_count import telling_jobs
+from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.signals import Stop, stop_on_signal
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
@@ -52,7 +52,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
     else:
         _print_summary(report)
     if (report.errors or report.uncovered) and not request.scope.is_raw:
-        know_tables_of(report, request.storage, request.cipher)
+        load_report_table_names(report, request.storage, request.cipher)
     log_ending(report, salvages=request.source.salvages)
     log_resumable(report)
     _end_if_unfinished(report, stop)
@@ -64,7 +64,7 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
     """Take a per-store backup, and report its result and the work left to other stores."""
-    from bkctl.backup.parts.part import take_part
+    from bkctl.backup.parts.part import take_store_backup
 
     if request.read_window is not None:
         raise UsageError(
@@ -73,7 +73,7 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
         )
     timeout = None if wait is None else Timeout(duration("--wait", wait))
     with _running("part of a backup", request, reporting) as (listener, stop):
-        outcome = take_part(request, listener, stop.is_asked, notify, timeout)
+        outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
         report = reporting.watch.report = outcome.report
     if reporting.as_json:
         print_json({**report.to_json_dict(), "left": list(outcome.left)})
@@ -115,7 +115,7 @@ def _running(
     with stop_on_signal() as stop:
         try:
             progress = make_listener(reporting.progress.value, says_why=False)
-            yield telling_jobs(watch.listener(progress), reporting.asked_jobs), stop
+            yield with_job_count_notice(watch.listener(progress), reporting.asked_jobs), stop
         except BkctlError as e:
             # The code that raised CancelledError does not know the signal number.
             error = CancelledError(stop.signum) if isinstance(e, CancelledError) else e

@@ -27,7 +27,7 @@ from bkctl.codec import toml_text
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.ui.terminal import log
 
 LOCAL_FILE = Path("bkctl.toml")
@@ -60,7 +60,7 @@ def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
     return path
 
 
-def warn_of_variables(command: Any) -> None:
+def warn_about_misspelled_variables(command: Any) -> None:
     """Warn about `BKCTL_…` environment variables that look like misspelled option names."""
     known = {each.envvar for each in command.params if each.envvar}
     for name in os.environ:
@@ -118,7 +118,7 @@ def _read(path: Path) -> dict[str, Any]:
         _check_depth(path, text)
         document: dict[str, Any] = toml_text.loads(text)
     except OSError as e:
-        raise UsageError(f"cannot read {path}: {reason_of(e)}; check --config") from None
+        raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --config") from None
     except UnicodeDecodeError:
         raise UsageError(
             f"{path}: the configuration file is not UTF-8, which TOML requires"

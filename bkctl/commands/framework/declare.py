@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from bkctl.codec.tso import is_by_clock, parse_timestamp
+from bkctl.codec.tso import is_relative_timestamp, parse_timestamp
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
@@ -50,7 +50,7 @@ def parse_ts(text: str) -> int:
         ts = parse_timestamp(text)
     except UsageError as e:
         raise typer.BadParameter(str(e)) from None
-    return FromClock(ts) if is_by_clock(text) else ts
+    return FromClock(ts) if is_relative_timestamp(text) else ts
 
 
 WorkDir = Annotated[
@@ -116,7 +116,7 @@ def required(name: str, value: _T | None) -> _T:
     return value
 
 
-def bytes_a_second(text: str | None) -> int | None:
+def parse_rate_limit(text: str | None) -> int | None:
     """Parse --rate-limit into bytes per second; None means unlimited."""
     return rate("--rate-limit", text)
 

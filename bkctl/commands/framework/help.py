@@ -56,7 +56,7 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
     )
 
 
-def written_argument(parameter: Any) -> str:
+def argument_metavar(parameter: Any) -> str:
     """Return an argument's metavar, such as `[NAME]...`, without Typer's brackets and type."""
     return str(parameter.metavar or parameter.name.upper())
 
@@ -93,7 +93,7 @@ def _write_options(
         usage, description = record
         heading = getattr(parameter, "rich_help_panel", None) or "Options"
         if parameter.param_type_name == "argument":
-            heading, usage = "Arguments", written_argument(parameter)
+            heading, usage = "Arguments", argument_metavar(parameter)
         elif "--help" in parameter.opts:
             heading = _LAST
         if is_short:

@@ -10,7 +10,7 @@ from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.backup.dispatch.resolve_locks import LivingCluster
+    from bkctl.backup.dispatch.resolve_locks import OnlineCluster
     from bkctl.backup.incremental.service_safe_point import GcHold
 
 
@@ -43,14 +43,14 @@ class GarbageCollection(OptionGroup, frozen=True):
         ),
     ] = None
 
-    def safe_point(self, cluster: LivingCluster | None, *, is_asked_more: bool) -> int | None:
+    def safe_point(self, cluster: OnlineCluster | None, *, pd_has_other_use: bool) -> int | None:
         """Return the GC safe point from --gc-safe-point or else from PD, or None without either.
 
-        `is_asked_more` says whether --pd is also needed for another purpose. If it is not,
+        `pd_has_other_use` says whether --pd is also needed for another purpose. If it is not,
         specifying both options raises UsageError.
         """
         given = self.gc_safe_point
-        if given is not None and cluster is not None and not is_asked_more:
+        if given is not None and cluster is not None and not pd_has_other_use:
             raise UsageError("--gc-safe-point and --pd cannot be used together; specify only one")
         if given is not None:
             return int(given)
@@ -60,7 +60,7 @@ class GarbageCollection(OptionGroup, frozen=True):
 
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 
-    def hold(self, cluster: LivingCluster | None) -> GcHold | None:
+    def hold(self, cluster: OnlineCluster | None) -> GcHold | None:
         """Return the manager of the service GC safe point, or None if none is to be set.
 
         Raise UsageError if --gc-ttl is invalid.

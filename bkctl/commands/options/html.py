@@ -9,7 +9,7 @@ from typing import Annotated
 from bkctl.commands.framework.declare import option
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import users_own_files
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 Html = Annotated[
     Path | None,
@@ -30,7 +30,7 @@ def check_page(path: Path | None) -> None:
     try:
         check_replaceable(path)
     except OSError as e:
-        raise UsageError(f"--html {path}: cannot be written ({reason_of(e)})") from None
+        raise UsageError(f"--html {path}: cannot be written ({os_error_reason(e)})") from None
 
 
 def write_page(path: Path, page: str) -> None:
@@ -43,4 +43,4 @@ def write_page(path: Path, page: str) -> None:
     try:
         replace_file(path, page.encode(), 0o666 & ~umask)
     except OSError as e:
-        raise StorageError(f"--html {path}: cannot be written ({reason_of(e)})") from None
+        raise StorageError(f"--html {path}: cannot be written ({os_error_reason(e)})") from None

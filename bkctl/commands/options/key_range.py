@@ -10,7 +10,7 @@ from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.errors import UsageError
-from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_window
+from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_key_range
 
 if TYPE_CHECKING:
     from bkctl.backup.model.request import WindowReader
@@ -67,7 +67,7 @@ class KeyOptions(OptionGroup, frozen=True):
         given = (text for text in (self.start_key, self.end_key) if text)
         return tuple(text.strip() for text in given if is_named(text, self.key_format))
 
-    def window_by(self, names: NamedKeys) -> tuple[bytes, bytes]:
+    def resolve_named_range(self, names: NamedKeys) -> tuple[bytes, bytes]:
         """Return the start and end keys, resolving table names through `names`.
 
         A table name alone as the start key, without an end key, selects the entire table.
@@ -130,7 +130,7 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         Keys that use table names are validated later, once the table schemas are loaded.
         """
         if self.keyspace is not None:
-            id_of_keyspace(self.keyspace, of_backup=True)
+            resolve_keyspace_id(self.keyspace, of_backup=True)
         if self.named:
             check_no_keyspace(self.keyspace)
         else:
@@ -141,7 +141,9 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         start, end = self.window()
         if self.keyspace is None:
             return start, end
-        return keyspace_window(id_of_keyspace(self.keyspace, pd, tls), start, end, is_raw=is_raw)
+        return keyspace_key_range(
+            resolve_keyspace_id(self.keyspace, pd, tls), start, end, is_raw=is_raw
+        )
 
     def window_reader(self, *, is_raw: bool) -> WindowReader | None:
         """Return a function that resolves the key range from a store's table schemas.
@@ -160,7 +162,7 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         def read(schemas: SchemaReader) -> tuple[bytes, bytes]:
             from bkctl.tidb.schema.named_keys import NamedKeys
 
-            return self.window_by(NamedKeys.read(schemas, self.named))
+            return self.resolve_named_range(NamedKeys.read(schemas, self.named))
 
         return read
 
@@ -174,7 +176,7 @@ def check_no_keyspace(keyspace: str | None) -> None:
         )
 
 
-def id_of_keyspace(
+def resolve_keyspace_id(
     keyspace: str, pd: str | None = None, tls: Tls | None = None, *, of_backup: bool = False
 ) -> int:
     """Return the keyspace ID, asking PD if `keyspace` is a name. Raise UsageError if invalid.

@@ -20,7 +20,7 @@ from bkctl.ui.terminal import quiet as held
 
 def _use_log_file(ctx: typer.Context, log_file: Path | None) -> Path | None:
     if not ctx.resilient_parsing:
-        log.keep_in(log_file)
+        log.set_log_file(log_file)
     return log_file
 
 

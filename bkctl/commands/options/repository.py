@@ -10,7 +10,7 @@ import typer
 from bkctl.codec.duration import parse_duration
 from bkctl.commands.framework.declare import option, required
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.parsing.storage_url import typed_storage
+from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Repository(OptionGroup, frozen=True):
 
     def spec(self, cipher: Cipher | None = None) -> StorageSpec:
         """Parse the URL, or raise UsageError. `cipher` is for metadata that br encrypted."""
-        return typed_storage(required("--storage", self.storage), cipher)
+        return parse_storage_option(required("--storage", self.storage), cipher)
 
     def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:
         """Return a context manager that opens the repository's storage."""

@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated
 
-from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_ahead, parse_timestamp
+from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
@@ -74,7 +74,7 @@ class Window(OptionGroup, frozen=True, dict=True):
         The maximum TSO is exempt: TiKV uses it to mean "all data".
         """
         now = time.time()
-        if self.end != MAX_TSO and is_ahead(self.end, now):
+        if self.end != MAX_TSO and is_in_future(self.end, now):
             log.warning(
                 "future_end",
                 (
@@ -94,7 +94,7 @@ def check_clock(stores: Iterable[Path]) -> None:
     now = time.time()
     for path in stores:
         written = compose(max(0, int(last_write(path) * 1000)))
-        if is_ahead(written, now):
+        if is_in_future(written, now):
             raise UsageError(
                 f"{path}: the store was last written at {format_ts(written)}, but this machine's "
                 f"clock shows only {format_ts(compose(int(now * 1000)))}. Correct the clock, or "

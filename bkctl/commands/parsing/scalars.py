@@ -17,7 +17,7 @@ _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
 _MAX_DIGITS = 18
 
 
-def understand(parameter: Any) -> Any:
+def enable_fast_parsing(parameter: Any) -> Any:
     """Make a Typer parameter try this module's fast conversion first, and return it."""
     parameter.get_runtime_param = _FastCoercion
     if getattr(parameter, "multiple", False):

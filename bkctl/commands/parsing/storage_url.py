@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
-def typed_storage(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:
+def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:
     """Parse a storage URL and warn about ignored parameters. Raise UsageError if it is invalid."""
     from bkctl.storage.url import parse_storage
 

@@ -9,13 +9,13 @@ import typer
 
 from bkctl.commands.framework.declare import option, parse_ts
 from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.key_range import check_no_keyspace, id_of_keyspace
+from bkctl.commands.options.key_range import check_no_keyspace, resolve_keyspace_id
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
-from bkctl.regions.keyspace import keyspace_window
+from bkctl.regions.keyspace import keyspace_key_range
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal import table_names as naming
@@ -125,8 +125,8 @@ def get(
             raw_key = reader.named_keys(key).key(key.strip())
         if keyspace is not None:
             is_raw = reader.newest[1].is_raw_kv
-            raw_key = keyspace_window(
-                id_of_keyspace(keyspace, of_backup=True), raw_key, b"", is_raw=is_raw
+            raw_key = keyspace_key_range(
+                resolve_keyspace_id(keyspace, of_backup=True), raw_key, b"", is_raw=is_raw
             )[0]
         answer = reader.get(raw_key)
         is_found = answer.state is KeyState.FOUND

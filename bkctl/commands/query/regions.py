@@ -161,10 +161,10 @@ def _show_cluster(
     as_json: bool,
 ) -> None:
     from bkctl.cluster.stores import open_stores
-    from bkctl.commands.query.regions_cluster import cluster_of, show_cluster
+    from bkctl.commands.query.regions_cluster import collect_cluster_regions, show_cluster
 
     with open_stores(openings, chooses=True, allow_minority=allow_minority) as stores:
-        shown = cluster_of(stores)
+        shown = collect_cluster_regions(stores)
         chosen = stores.regions
     if is_check and chosen is not None:
         _check(chosen.region_map, is_raw, as_json)
@@ -206,12 +206,12 @@ def _replicas(
     Raise SourceError if no Raft log was read.
     """
     from bkctl.cluster.stores import open_stores
-    from bkctl.commands.query.regions_cluster import replicas_of
+    from bkctl.commands.query.regions_cluster import list_replicas
 
     # A single store is shown as it is, without replica selection.
     is_several = len(openings) > 1
     with open_stores(openings, chooses=is_several, allow_minority=allow_minority) as stores:
-        replicas = replicas_of(stores)
+        replicas = list_replicas(stores)
         if not replicas:
             raise SourceError(
                 f"{stores.path}: cannot show the Raft status, because no Raft log was read from "

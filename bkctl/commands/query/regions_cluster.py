@@ -33,7 +33,7 @@ class Shown(Struct, frozen=True):
     gaps: tuple[KeyRange, ...]
 
 
-def cluster_of(stores: Stores) -> Shown:
+def collect_cluster_regions(stores: Stores) -> Shown:
     """Return each Region of the stores once, with its selected replica.
 
     A Region without a readable replica is listed as skipped, and its keys do not count as a gap.
@@ -97,7 +97,7 @@ def _hex(key: bytes) -> str:
     return key.hex().upper()
 
 
-def replicas_of(stores: Stores) -> list[tuple[int, ReplicaStatus, bool]]:
+def list_replicas(stores: Stores) -> list[tuple[int, ReplicaStatus, bool]]:
     """Return the store ID, Raft status and selection flag of every replica on every store.
 
     The list is sorted by start key, Region ID and store ID. A skipped Region has no selected

@@ -84,7 +84,7 @@ def scan(
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
         warn(reader)
         if keys.named:
-            start, end = keys.window_by(reader.named_keys(*keys.named))
+            start, end = keys.resolve_named_range(reader.named_keys(*keys.named))
         else:
             start, end = keys.window_of(None, None, is_raw=reader.newest[1].is_raw_kv)
         found = _Found(reader, start, end, limit)

@@ -11,7 +11,7 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.repository import OfStore, WaitLock
-from bkctl.commands.parsing.storage_url import typed_storage
+from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -89,11 +89,11 @@ def copy(
 
     cipher = encryption.optional_cipher()
     request = CopyRequest(
-        source=typed_storage(source, cipher),
-        target=typed_storage(target, cipher),
+        source=parse_storage_option(source, cipher),
+        target=parse_storage_option(target, cipher),
         names=tuple(names or ()),
         store_id=store_id,
-        rate_limit=options.bytes_a_second(rate_limit),
+        rate_limit=options.parse_rate_limit(rate_limit),
         wait_lock=wait_lock or 0,
         work_dir=work_dir,
     )

@@ -10,7 +10,7 @@ import typer
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.repository import Repository, WaitLock
-from bkctl.commands.repo.removal_common import DryRun, remove, tell_removal
+from bkctl.commands.repo.removal_common import DryRun, print_removal_plan, remove
 
 if TYPE_CHECKING:
     from bkctl.repository.retention.prune import PrunePlan
@@ -69,7 +69,7 @@ def delete(
             return plan_deletion(storage, names, time.time(), with_dependents=with_dependents)
 
         if dry_run:
-            tell_removal(make_plan, removal_document, as_json=output.json)
+            print_removal_plan(make_plan, removal_document, as_json=output.json)
         else:
             remove(
                 storage,

@@ -14,9 +14,9 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.job_count import bounded_jobs, telling_jobs
+from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.commands.runtime.table_names import know_tables
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import CancelledError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import log
@@ -103,7 +103,7 @@ def merge(
         sst_max_size=files.max_size(),
         jobs=bounded_jobs(jobs),
         resume=resume,
-        rate_limit=options.bytes_a_second(rate_limit),
+        rate_limit=options.parse_rate_limit(rate_limit),
         work_dir=work_dir,
         cipher=cipher,
         allow_gaps=allow_gaps,
@@ -134,7 +134,7 @@ def _merge(
     load_backend(request.storage)
     # Report inside the block, so that a signal after finalizing does not change the outcome.
     with merge_workers(request.jobs) as pool, stop_on_signal() as stop:
-        listener = telling_jobs(make_listener(progress.value), asked_jobs)
+        listener = with_job_count_notice(make_listener(progress.value), asked_jobs)
         result = merge_chain(request, listener, stop.is_asked, options.notify, pool)
         _report_result(request, result, as_json=as_json)
     if result.report is not None and result.report.status == "cancelled":
@@ -146,7 +146,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
     from bkctl.ui.progress.json_progress import log_report
 
     if result.chain.holes or result.chain.uncovered:
-        know_tables(request.storage, result.chain.backups[-1].name, request.cipher)
+        load_table_names(request.storage, result.chain.backups[-1].name, request.cipher)
     for hole in result.chain.holes:
         log.warning("gaps", f"not merged: {hole}")
     if result.chain.uncovered:

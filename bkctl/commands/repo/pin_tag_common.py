@@ -37,13 +37,13 @@ def mark(
     """
     from bkctl.repository.backup_dir.pins_tags import change_marks, changed
     from bkctl.repository.catalog.listing import open_backup, read_catalog
-    from bkctl.repository.locking.lock import of_marks, repository_lock
+    from bkctl.repository.locking.lock import pins_and_tags_lock, repository_lock
 
     with backups.open() as storage:
         storage.list_folders()  # fail on a mistyped path before the lock creates it
         # The lock keeps a concurrent prune from removing a backup that was just pinned.
         with repository_lock(
-            storage, "pin", notify=options.notify, of=of_marks(), wait=wait_lock or 0
+            storage, "pin", notify=options.notify, of=pins_and_tags_lock(), wait=wait_lock or 0
         ):
             catalog, store_id = read_catalog(storage), backups.store_id
             chosen = [catalog.chains.find(name, store_id=store_id) for name in names]

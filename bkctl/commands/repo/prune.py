@@ -13,7 +13,7 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.parsing.sizes_durations import duration
-from bkctl.commands.repo.removal_common import DryRun, remove, tell_removal
+from bkctl.commands.repo.removal_common import DryRun, print_removal_plan, remove
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -185,6 +185,6 @@ def prune(
             )
 
         if dry_run:
-            tell_removal(make_plan, document, as_json=output.json)
+            print_removal_plan(make_plan, document, as_json=output.json)
         else:
             remove(storage, "prune", make_plan, document, as_json=output.json, wait_lock=wait_lock)

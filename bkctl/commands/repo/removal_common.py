@@ -29,7 +29,7 @@ Planner = Callable[[], "PrunePlan"]
 Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
 
 
-def tell_removal(make_plan: Planner, document: Document, *, as_json: bool) -> None:
+def print_removal_plan(make_plan: Planner, document: Document, *, as_json: bool) -> None:
     """Print the removal plan for a dry run, without taking the repository lock."""
     from bkctl.ui.reports import prunes
     from bkctl.ui.terminal import output
@@ -53,7 +53,7 @@ def remove(
 ) -> None:
     """Take the repository lock, then build the removal plan, execute it and print the result."""
     from bkctl.repository.locking.lock import repository_lock
-    from bkctl.repository.retention.prune import carry_out
+    from bkctl.repository.retention.prune import execute_plan
     from bkctl.ui.reports import prunes
     from bkctl.ui.terminal import output
 
@@ -75,7 +75,7 @@ def remove(
         if not as_json:
             prunes.print_plan(page, plan, dry_run=False)
         try:
-            for decision in carry_out(storage, plan, lambda: _check(lock, stop)):
+            for decision in execute_plan(storage, plan, lambda: _check(lock, stop)):
                 removed.append(decision.name)
                 log.detail("removed", f"{decision.name}: removed", name=decision.name)
         finally:

@@ -17,8 +17,8 @@ from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.job_count import bounded_jobs, telling_jobs
-from bkctl.commands.runtime.table_names import know_tables
+from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import BkctlError, UsageError
 from bkctl.maintain.verify.level import Level
 from bkctl.repository.backupmeta.names import LATEST
@@ -185,7 +185,7 @@ def verify(
         for name in (several := list(dict.fromkeys(chosen))):
             try:
                 with naming_region_map(region_map or ""):
-                    listener = telling_jobs(make_listener(progress.value), jobs)
+                    listener = with_job_count_notice(make_listener(progress.value), jobs)
                     found.append(verifier.verify(name, listener, store))
             except BkctlError as e:
                 if len(several) == 1:
@@ -193,7 +193,7 @@ def verify(
                 found.append(failed_verification(name, level, e))
             if not output.json:
                 if found[-1].status != "ok" or found[-1].holes or found[-1].uncovered:
-                    know_tables(spec, name, cipher)
+                    load_table_names(spec, name, cipher)
                 _print(Page.of_stdout(), found[-1])
     documents = [verification.to_json_dict() for verification in found]
     document = documents if every or len(names or ()) > 1 else documents[0]

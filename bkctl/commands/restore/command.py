@@ -15,9 +15,9 @@ from bkctl.commands.framework.declare import (
     Progress,
     ProgressMode,
     WorkDir,
-    bytes_a_second,
     notify,
     option,
+    parse_rate_limit,
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -29,11 +29,11 @@ from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.query.get import BackupChoice
 from bkctl.commands.restore.overwrite import put_back
-from bkctl.commands.restore.to_cluster import IntoCluster, into_cluster, tell_restore
+from bkctl.commands.restore.to_cluster import IntoCluster, into_cluster, record_restore_result
 from bkctl.commands.restore.to_tidb import IntoTidb, into_tidb
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.commands.runtime.table_names import know_tables
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.terminal import log
@@ -211,7 +211,7 @@ def restore(
         partial=partial,
         tables=table_filter(tables),
         update=directory.update,
-        rate_limit=bytes_a_second(fetching.rate_limit),
+        rate_limit=parse_rate_limit(fetching.rate_limit),
         store_id=backups.store_id,
     )
     if pd is not None:
@@ -258,7 +258,7 @@ def _window(
 
         with backups.open(cipher) as storage:
             reader = open_chain(storage, name, backups.at, store_id=backups.store_id, cipher=cipher)
-            return keys.window_by(reader.named_keys(*keys.named))
+            return keys.resolve_named_range(reader.named_keys(*keys.named))
     if keys.keyspace is None:
         return keys.window()
     from bkctl.repository.catalog.listing import read_catalog
@@ -325,7 +325,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
     document = _document(result.target, result.plan, result.findings, status)
     document["how"] = {how.value: count for how, count in result.counts}
     document["seconds"] = result.seconds
-    tell_restore(document, result.plan, result.findings)
+    record_restore_result(document, result.plan, result.findings)
     if as_json:
         print_json(document)
     else:
@@ -338,7 +338,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
 
     warn_of_skipped(plan.damaged_newer, plan.warnings)
     if plan.holes or plan.uncovered or plan.limited_to:
-        know_tables(request.storage, plan.chain[-1].name, request.cipher)
+        load_table_names(request.storage, plan.chain[-1].name, request.cipher)
     for hole in plan.holes:
         log.warning("gaps", f"not restored: {hole}")
     if plan.uncovered:

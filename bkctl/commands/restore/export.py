@@ -21,10 +21,14 @@ from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.store import Dbs, SourceAccess
 from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.parsing.sizes_durations import size
-from bkctl.commands.parsing.storage_url import typed_storage
-from bkctl.commands.restore.export_sources import of_chain, of_stores, stores_to_read
+from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.restore.export_sources import (
+    open_chain_contents,
+    open_store_contents,
+    stores_to_read,
+)
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.job_count import bounded_jobs, telling_jobs
+from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.errors import (
     CancelledError,
@@ -217,7 +221,7 @@ def export(
     request = _request(
         files, tables, access, bounded_jobs(jobs), rate_limit, resume, allow_gaps, skip_damaged
     )
-    from bkctl.export.output.check_destination import folder_of
+    from bkctl.export.output.check_destination import split_destination
     from bkctl.export.output.destination import Destination
     from bkctl.export.run import export as export_rows
     from bkctl.export.run import export_workers, plan_export
@@ -227,7 +231,7 @@ def export(
 
     is_of_stores = bool(db) and _is_of_stores(ctx, backups.storage)
     _check_options(ctx, is_of_stores=is_of_stores)
-    folder, name = folder_of(request.to)
+    folder, name = split_destination(request.to)
     load_backend(folder)
     with (
         export_workers(request.jobs) as executor,
@@ -241,16 +245,18 @@ def export(
             stores = stores_to_read(
                 request, db, names, at, access, raw, backups.store_id, destination
             )
-            contents = of_stores(stores, request, destination, executor, stop.is_asked)
+            contents = open_store_contents(stores, request, destination, executor, stop.is_asked)
         else:
-            contents = of_chain(request, backups, names, at, encryption, destination)
+            contents = open_chain_contents(request, backups, names, at, encryption, destination)
         with contents as found:
             naming.use(TableNames.of(found.schemas.tables))
             if dry_run:
                 destination.is_begun(resumes=resume)
                 report = plan_export(request, found)
             else:
-                listener = telling_jobs(make_listener(progress.value, says_why=False), jobs)
+                listener = with_job_count_notice(
+                    make_listener(progress.value, says_why=False), jobs
+                )
                 report = export_rows(
                     request, found, destination, executor, listener, stop.is_asked, options.notify
                 )
@@ -305,17 +311,17 @@ def _request(
         import pyarrow  # noqa: F401 - what all of it is made with
     except ImportError:
         raise missing_library("bkctl export", "pyarrow>=19") from None
-    from bkctl.export.formats.time_zone import zone_of
+    from bkctl.export.formats.time_zone import time_zone_converter
     from bkctl.export.model.raw_kv import ExportKeyFormat
     from bkctl.export.model.request import ExportRequest
 
-    zone_of(files.time_zone)
+    time_zone_converter(files.time_zone)
     if files.format is not Format.CSV and files.time_zone != "UTC":
         raise UsageError(
             "--time-zone requires --format csv; other formats write TIMESTAMP values in UTC"
         )
     return ExportRequest(
-        to=typed_storage(to),
+        to=parse_storage_option(to),
         file_format=files.format.value,
         compression=files.codec(),
         file_size=size("--file-size", files.file_size),
@@ -323,7 +329,7 @@ def _request(
         time_zone=files.time_zone,
         key_format=ExportKeyFormat(files.key_format.value),
         jobs=jobs,
-        rate_limit=options.bytes_a_second(rate_limit),
+        rate_limit=options.parse_rate_limit(rate_limit),
         work_dir=access.work_dir,
         resume=resume,
         allow_gaps=allow_gaps,

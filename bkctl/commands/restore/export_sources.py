@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from bkctl.regions.region_map import RegionMap, Skipped
 
 
-def of_chain(
+def open_chain_contents(
     request: ExportRequest,
     backups: Backups,
     names: list[str] | None,
@@ -52,7 +52,7 @@ def of_chain(
             "/var/lib/tikv)"
         )
     if request.resume and name is None and at is None:
-        name = destination.begun_backup()
+        name = destination.unfinished_export_source()
     cipher = encryption.cipher()
     return chain_contents(
         backups.spec(cipher),
@@ -81,7 +81,7 @@ def stores_to_read(
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
     from bkctl.export.model.request import PIECE_SIZE
-    from bkctl.export.output.check_destination import folder_of
+    from bkctl.export.output.check_destination import split_destination
     from bkctl.store.datadir.layout import is_in_use
 
     first, *others = access.openings(
@@ -99,7 +99,7 @@ def stores_to_read(
         chooses=True,
         allow_minority=access.allow_minority,
         load_regions=_regions(store_id),
-        storage=folder_of(request.to)[0],
+        storage=split_destination(request.to)[0],
         scope=Scope(int(at), is_raw=raw.raw, family=raw.family()),
         store_id=store_id,
         jobs=request.jobs,
@@ -123,7 +123,7 @@ def _regions(store_id: int | None) -> RegionMapLoader:
 
 
 @contextlib.contextmanager
-def of_stores(
+def open_store_contents(
     stores: BackupRequest,
     request: ExportRequest,
     destination: Destination,

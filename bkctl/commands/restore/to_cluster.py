@@ -126,7 +126,7 @@ class IntoCluster(OptionGroup, frozen=True):
         )
 
 
-def tell_restore(
+def record_restore_result(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
     """Record the result of any kind of restore for hooks and metrics."""
@@ -170,7 +170,7 @@ def into_cluster(
         restore_settings.build_document(settings, dry_run=dry_run) if settings else None
     )
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
-    tell_restore(document, result.plan, result.findings, failures)
+    record_restore_result(document, result.plan, result.findings, failures)
     if as_json:
         print_json(document)
     else:

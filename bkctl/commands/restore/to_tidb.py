@@ -12,12 +12,12 @@ from bkctl.codec.saved_text import decode_text
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.restore.to_cluster import only_if_given, tell_restore
+from bkctl.commands.restore.to_cluster import only_if_given, record_restore_result
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tikv.sql import SqlServer
 from bkctl.ui.terminal import log
@@ -103,7 +103,7 @@ class IntoTidb(OptionGroup, frozen=True):
         try:
             return decode_text(read_small(file, _MAX_PASSWORD_BYTES, waits=True)).rstrip("\r\n")
         except (OSError, ValueError) as e:
-            why = reason_of(e) if isinstance(e, OSError) else "the file is not valid text"
+            why = os_error_reason(e) if isinstance(e, OSError) else "the file is not valid text"
             raise UsageError(f"--tidb-password-file {file}: {why}") from None
 
 
@@ -133,7 +133,7 @@ def into_tidb(
         interrupts.settle()
     document = _document(request, result, dry_run=dry_run)
     warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
-    tell_restore(document, result.plan, result.findings)
+    record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")
     if as_json:

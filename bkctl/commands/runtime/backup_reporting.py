@@ -17,7 +17,7 @@ from msgspec import Struct
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process.events import Listeners
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class Watch:
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self._metrics is None and not hook[1]:
             return
-        report = self.report or self.failed(as_own(error))
+        report = self.report or self.failed(as_bkctl_error(error))
         try:
             if self._metrics is not None and hooks.metrics_file is not None:
                 self._write_metrics(self._metrics, hooks.metrics_file, report, code)
@@ -97,12 +97,16 @@ class Watch:
     def _write_metrics(
         metrics: RunMetrics | TaskMetrics, path: Path, report: Report | CommandOutcome, code: int
     ) -> None:
-        from bkctl.ui.metrics.metrics_file import read_samples, series_of_others, write_metrics
+        from bkctl.ui.metrics.metrics_file import (
+            read_other_commands_series,
+            read_samples,
+            write_metrics,
+        )
 
         others = b""
         try:
             before = read_samples(path)
-            others = series_of_others(path, metrics.prefix)
+            others = read_other_commands_series(path, metrics.prefix)
         except BkctlError as e:
             log.warning("metrics_file", f"--metrics-file {e}; its counters restart from zero")
             before = {}
@@ -132,12 +136,12 @@ def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
         watch.end(error)
 
 
-def as_own(error: BaseException | None) -> BkctlError:
+def as_bkctl_error(error: BaseException | None) -> BkctlError:
     """Convert any exception that ended a run into a `BkctlError` for the report."""
     if isinstance(error, BkctlError):
         return error
     if isinstance(error, KeyboardInterrupt):
         return CancelledError(exit_code_of(error) - 128)
     if isinstance(error, OSError):
-        return BkctlError(f"{error.filename or 'input or output'}: {reason_of(error)}")
+        return BkctlError(f"{error.filename or 'input or output'}: {os_error_reason(error)}")
     return BkctlError(f"{type(error).__name__}: {error}")

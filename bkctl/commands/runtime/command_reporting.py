@@ -15,9 +15,9 @@ import typer
 
 from bkctl.commands.framework.option_groups import flattened
 from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.runtime.backup_reporting import Watchers, as_own, watched
+from bkctl.commands.runtime.backup_reporting import Watchers, as_bkctl_error, watched
 from bkctl.commands.runtime.exit_codes import exit_code_of
-from bkctl.ui.metrics.outcome import FAILURES_TOLD, CommandOutcome, Failure
+from bkctl.ui.metrics.outcome import MAX_REPORTED_FAILURES, CommandOutcome, Failure
 from bkctl.ui.terminal import log
 
 _STATUSES = {0: "ok", 5: "damaged"}
@@ -42,12 +42,12 @@ def tell(
 
     See `CommandOutcome` for the meaning of the arguments.
     """
-    failures = tuple(errors)[:FAILURES_TOLD]
+    failures = tuple(errors)[:MAX_REPORTED_FAILURES]
     _CurrentRun.outcome = CommandOutcome("", "", name, failures, files, size, 0.0, result)
 
 
 @contextlib.contextmanager
-def watched_over(ctx: typer.Context) -> Iterator[None]:
+def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
     """Run a command in the block, then write metrics and run hooks. Its exception propagates."""
     command = ctx.info_name or ""
     if ctx.params.get("dry_run"):
@@ -75,7 +75,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
     code, recorded = exit_code_of(error), _CurrentRun.outcome
     errors = recorded.errors
     if error is not None and not isinstance(error, typer.Exit):
-        own = as_own(error)
+        own = as_bkctl_error(error)
         errors = (Failure(own.kind, str(own)), *errors)
     status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
     return CommandOutcome(

@@ -25,7 +25,7 @@ def bounded_jobs(asked: int | None, default: int | None = None) -> int:
     return most
 
 
-def telling_jobs(listener: Listener, asked: int | None) -> Listener:
+def with_job_count_notice(listener: Listener, asked: int | None) -> Listener:
     """Wrap `listener` to log a notice if the plan has fewer tasks than `--jobs` has workers."""
     return listener if asked is None else Listeners(listener, _FewTasksNotice(_bounded(asked)))
 

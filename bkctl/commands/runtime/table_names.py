@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 
-def know_tables(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:
+def load_table_names(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:
     """Use a finished backup's table names for all keys that are displayed from now on.
 
     If the names cannot be read, keys are shown with table IDs instead.

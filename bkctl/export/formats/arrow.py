@@ -43,7 +43,9 @@ class TooNarrowError(BkctlError):
         )
 
 
-def arrays_of(rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]) -> list[pa.Array]:
+def to_arrow_arrays(
+    rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]
+) -> list[pa.Array]:
     """Convert the columns of a row batch to Arrow arrays, widening those with IDs in `wide`.
 
     Raise TooNarrowError with the IDs of all other columns that need widening.
@@ -97,9 +99,9 @@ def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa
     kind, values, is_null = column.type.kind, cells.values, cells.is_null
     wanted = type_of(column, is_wide=is_wide)
     mask = is_null if is_null.any() else None
-    if kind in kinds.WHOLE or kind == kinds.YEAR:
+    if kind in kinds.INTEGER_TYPES or kind == kinds.YEAR:
         try:
-            return pa.array(kinds.whole_numbers(column, values), mask=mask).cast(wanted)
+            return pa.array(kinds.decode_integers(column, values), mask=mask).cast(wanted)
         except pa.ArrowInvalid:
             raise TooNarrowError([column.id]) from None
     if kind in kinds.REALS:

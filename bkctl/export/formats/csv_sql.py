@@ -71,9 +71,9 @@ class TextRows(ABC):
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
         """Return a column's values as SQL displays them, without quotes."""
         kind, values = column.type.kind, cells.values
-        if kind in kinds.WHOLE:
+        if kind in kinds.INTEGER_TYPES:
             mask = cells.is_null if cells.is_null.any() else None
-            numbers = pa.array(kinds.whole_numbers(column, values), mask=mask)
+            numbers = pa.array(kinds.decode_integers(column, values), mask=mask)
             return numbers.cast(pa.string()).cast(pa.binary())
         if kind == kinds.TIMESTAMP and self._zone is not None:
             shown = kinds.moment_texts(column, self._zone(kinds.moments(values)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bkctl.export.formats.sql_comments import for_tidb
-from bkctl.tidb.schema.ddl import text_of
+from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.decode_column import TEXTS
 from bkctl.tidb.values.json_text import TypedValue
@@ -27,5 +27,5 @@ def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
     """
     if not typed:
         return b"", b""
-    pairs = ",".join(f"{text_of(each.path)},{each.expression}" for each in typed)
+    pairs = ",".join(f"{string_literal(each.path)},{each.expression}" for each in typed)
     return for_tidb("JSON_REPLACE(").encode(), for_tidb(f",{pairs})").encode()

@@ -46,7 +46,7 @@ def is_fixed_offset(text: str) -> bool:
 
 
 @lru_cache(maxsize=1)
-def zone_of(text: str) -> Callable[[Moments], Moments] | None:
+def time_zone_converter(text: str) -> Callable[[Moments], Moments] | None:
     """Return a function that converts UTC TIMESTAMPs to the time zone `text`, or None for UTC."""
     if text in _UTC:
         return None

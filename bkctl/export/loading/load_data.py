@@ -11,7 +11,7 @@ from bkctl.export.formats.arrow import is_bytes
 from bkctl.export.formats.csv_sql import CsvRows
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes
 from bkctl.export.model.tables import ExportedTable
-from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
@@ -38,7 +38,7 @@ def load_data_statement(table: ExportedTable, path: str, *, is_tidb: bool) -> st
             targets.append(name)
     header_lines = CsvRows(table.name, columns).head.count(b"\n")
     return (
-        f"LOAD DATA LOCAL INFILE {text_of(path)} INTO TABLE {quoted(table.name)}\n"
+        f"LOAD DATA LOCAL INFILE {string_literal(path)} INTO TABLE {quoted(table.name)}\n"
         "CHARACTER SET binary FIELDS TERMINATED BY ',' ENCLOSED BY '\"' ESCAPED BY '\\\\'\n"
         f"IGNORE {header_lines} LINES ({', '.join(targets)})"
         + ("\nSET " + ", ".join(assignments) if assignments else "")

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from bkctl.errors import CorruptionError
 from bkctl.export.model.tables import ExportedTable
-from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Name
 from bkctl.tidb.tablecodec import hash_range
 
@@ -66,7 +66,7 @@ def _create(policy: _Policy) -> str:
     for name in _Policy.__struct_fields__[1:]:
         value = getattr(policy, name)
         if value:
-            shown = text_of(value) if isinstance(value, str) else f"{value}"
+            shown = string_literal(value) if isinstance(value, str) else f"{value}"
             settings.append(f" {name.upper()}={shown}")
     created = f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(policy.name.text)}"
     return f"/*T![placement] {created}{''.join(settings)} */"

@@ -14,7 +14,7 @@ from bkctl.export.loading.sequences import sequence_statements
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.tables import ExportedTable
 from bkctl.tidb.schema.counters import MAX_SIGNED
-from bkctl.tidb.schema.ddl import constraint_of, create_database, create_statement, quoted
+from bkctl.tidb.schema.ddl import create_database, create_statement, foreign_key_clause, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.table_info import Name, Table
 
@@ -124,7 +124,7 @@ class SchemaFiles:
                 number += 1
                 name = f"{table.name[: _NAME_LENGTH - 10]}_ibfk_{number}"
             self._foreign_keys.add((table.database, name.lower()))
-            yield constraint_of(replace(each, name=Name(name)), to)
+            yield foreign_key_clause(replace(each, name=Name(name)), to)
 
     def _add(self, name: str, *statements: str) -> None:
         self.texts[name] = _HEAD + "".join(

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from bkctl.tidb.rewrite.rename_rules import TableName
-from bkctl.tidb.schema.ddl import constraint_of, quoted
+from bkctl.tidb.schema.ddl import foreign_key_clause, quoted
 from bkctl.tidb.schema.table_info import UNSIGNED, ForeignKey, Name, Table
 
 
@@ -29,7 +29,7 @@ def with_loadable_foreign_keys(
         else:
             kept.append(key)
             continue
-        constraint = constraint_of(key, quoted(database, key.table.text))
+        constraint = foreign_key_clause(key, quoted(database, key.table.text))
         notes.append(
             f"foreign key {key.name.text!a} is left out, because {why}, run: "
             f"ALTER TABLE {quoted(*name)} ADD {constraint}"

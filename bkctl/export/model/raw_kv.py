@@ -13,8 +13,8 @@ import numpy as np
 from bkctl.codec.escaped import escaped, in_hex
 from bkctl.codec.strings import I64, U64, ByteStrings
 from bkctl.codec.tso import LOGICAL_BITS
-from bkctl.mvcc.format.raw_keys import raw_keys_of
-from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.format.raw_keys import decode_raw_keys
+from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.raw_scan import Tails
 from bkctl.store.datadir.store_ident import API_V1TTL, API_V2
 from bkctl.tidb.schema.table_info import NOT_NULL, PUBLIC, UNSIGNED, Column, FieldType, Name, Table
@@ -113,7 +113,7 @@ def raw_pairs(
     if api_version == API_V2:
         tails = Tails.read(keys, values)
         own = ByteStrings(values.data, values.starts, values.lengths - tails.lengths)
-        return Pairs(shown(raw_keys_of(keys)), own, timestamps_of(keys), tails.expiries)
+        return Pairs(shown(decode_raw_keys(keys)), own, decode_timestamps(keys), tails.expiries)
     raw_keys = shown(keys.trimmed(1, 0))
     if api_version != API_V1TTL:
         return Pairs(raw_keys, values)

@@ -32,7 +32,7 @@ def read_schemas(schemas: SchemaReader) -> Schemas:
     schemas.read_counters()
     tables = tuple(schemas.all_tables(keep_unreadable=True))
     policies = tuple(schemas.policies())
-    return Schemas(schemas.databases, tables, policies, schemas.as_br_has_it)
+    return Schemas(schemas.databases, tables, policies, schemas.table_info_with_counters)
 
 
 def schemas_at_end(chain: ChainReader) -> Schemas:

@@ -14,7 +14,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec
 
 
-def folder_of(spec: StorageSpec) -> tuple[StorageSpec, str]:
+def split_destination(spec: StorageSpec) -> tuple[StorageSpec, str]:
     """Split an export destination into its parent location and its directory name.
 
     Symbolic links are resolved. Raise UsageError for the root of a file system or bucket.

@@ -63,7 +63,7 @@ class Destination:
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
-    def begun_backup(self) -> str | None:
+    def unfinished_export_source(self) -> str | None:
         """Return the name of the backup that an unfinished export reads, or None."""
         backups = self.begun().get("backups")
         return str(backups[-1]) if isinstance(backups, list) and backups else None

@@ -13,11 +13,11 @@ import pyarrow as pa
 import zstandard
 
 from bkctl.errors import StorageError
-from bkctl.export.formats.arrow import arrays_of, type_of
+from bkctl.export.formats.arrow import to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.process.files.access import FILE_MODE
-from bkctl.process.shortage import advice_on, reason_of
+from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
 
@@ -119,7 +119,7 @@ class OutputFile:
 
     def _error(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self.path}: cannot write the export file: {reason_of(error)}{advice_on(error)}"
+            f"{self.path}: cannot write the export file: {os_error_reason(error)}{write_error_advice(error)}"
         )
 
 
@@ -189,7 +189,7 @@ class ParquetFile:
 
     def write(self, rows: RowBatch) -> None:
         """Append rows; raise TooNarrowError if a column needs a wider type."""
-        arrays = arrays_of(rows, self._columns, self._wide)
+        arrays = to_arrow_arrays(rows, self._columns, self._wide)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         self._batches.append(batch)
         self._waiting += batch.nbytes

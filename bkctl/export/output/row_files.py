@@ -16,7 +16,7 @@ from bkctl.codec.strings import ByteStrings, Mask, gather
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows, SqlRows
-from bkctl.export.formats.time_zone import zone_of
+from bkctl.export.formats.time_zone import time_zone_converter
 from bkctl.export.model.file_names import file_name
 from bkctl.export.model.raw_kv import Pairs, raw_pairs
 from bkctl.export.model.row_batch import RowBatch
@@ -24,8 +24,8 @@ from bkctl.export.model.tables import ExportedTable
 from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.table_boundaries import by_part
-from bkctl.mvcc.format.raw_keys import raw_keys_of
-from bkctl.mvcc.format.version_batch import timestamps_of
+from bkctl.mvcc.format.raw_keys import decode_raw_keys
+from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -115,9 +115,9 @@ class RowFiles:
     def _write_entries(
         self, table: ExportedTable, entries: EntrySegment, values: ByteStrings
     ) -> None:
-        raw_keys, stored = raw_keys_of(entries.keys), _values_of(entries, values)
+        raw_keys, stored = decode_raw_keys(entries.keys), _values_of(entries, values)
         if table is self._tables.pairs:
-            commit_ts = timestamps_of(entries.keys)
+            commit_ts = decode_timestamps(entries.keys)
             if self._tables.has_schemas and (is_schema := are_schemas(raw_keys)).any():
                 others = np.flatnonzero(~is_schema)
                 raw_keys, stored = raw_keys.take(others), stored.take(others)
@@ -184,7 +184,7 @@ class RowFiles:
             return ParquetFile(output, columns, table.wide, compression, size)
         kind = CsvRows if task.file_format == "csv" else SqlRows
         is_random = table.model.auto_random_bits > 0
-        text = kind(table.name, columns, zone_of(task.time_zone), is_random=is_random)
+        text = kind(table.name, columns, time_zone_converter(task.time_zone), is_random=is_random)
         return TextFile(output, text, task.file_compression)
 
     def _save(self) -> None:

@@ -13,14 +13,14 @@ from bkctl.backup.dispatch.dispatcher import BackupRun, FairShares, RunResult
 from bkctl.backup.dispatch.range_failure import RangeFailure
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.model.context import Claimed, RunContext
-from bkctl.backup.model.range_progress import left_of
+from bkctl.backup.model.range_progress import subtract_spans
 from bkctl.backup.phases import staging_folder
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
-from bkctl.export.output.check_destination import check_apart_from_backups, folder_of
+from bkctl.export.output.check_destination import check_apart_from_backups, split_destination
 from bkctl.export.sources.source import Specify, tables_to_export
 from bkctl.export.sources.task import ExportTask
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
@@ -28,7 +28,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.sst.write.writer import Compression
 from bkctl.storage.base import Storage
@@ -65,7 +65,7 @@ class ChainContents:
             schemas, request, is_raw=self._is_raw, api_version=self._api_version
         )
         self.schemas = schemas
-        families = {family_of_file(file) for file in reader.files}
+        families = {file_column_family(file) for file in reader.files}
         self._family = min(families, default=_DEFAULT) if self._is_raw else _WRITE
         self._files = [_live(file, self.has_plain_keys) for file in reader.files]
         self.settings = {
@@ -85,10 +85,10 @@ class ChainContents:
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
         executor, name = context.executor, claimed.backup_dir.name
-        remaining = list(left_of(self.ranges, claimed.spans(self.has_plain_keys)))
+        remaining = list(subtract_spans(self.ranges, claimed.spans(self.has_plain_keys)))
         ranges = balance(remaining, self._files, self._request.jobs, PIECE_SIZE)
         with staging_folder(storage, name, self._request.work_dir) as staging:
-            to = folder_of(self._request.to)[0]
+            to = split_destination(self._request.to)[0]
             if self._request.rate_limit is not None:
                 limit = RateLimit(self._request.rate_limit, staging / "rate-limit")
                 to = replace(to, rate_limit=limit)

@@ -12,20 +12,20 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.executor import Executor
 from bkctl.backup.dispatch.split_ranges import Sizes
-from bkctl.backup.finalize.recovery_point import with_states
+from bkctl.backup.finalize.recovery_point import with_store_states
 from bkctl.backup.incremental.base_selection import Base
 from bkctl.backup.model.context import Claimed, Job, RunContext, StoreReads
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.phases import run_plan
 from bkctl.backup.plan.build_plan import may_have_schemas_in, plan_reads
-from bkctl.backup.plan.damaged_store import take_losses
-from bkctl.backup.plan.open_stores import Opened, open_request
-from bkctl.backup.plan.replan import plan_and_check, wanted_by
-from bkctl.backup.plan.schema_lookup import peek_schemas
+from bkctl.backup.plan.damaged_store import find_corruption_losses
+from bkctl.backup.plan.open_stores import RenewableStores, open_request
+from bkctl.backup.plan.replan import build_plan_input, plan_and_check
+from bkctl.backup.plan.schema_lookup import open_store_schemas
 from bkctl.backup.plan.tidb_safe_point import stored_safe_point
 from bkctl.cluster.stores import Stores
-from bkctl.codec.tso import format_ts, is_ahead
+from bkctl.codec.tso import format_ts, is_in_future
 from bkctl.errors import BkctlError, RangesFailedError, SourceError, UsageError
 from bkctl.export.loading.placement_policy import POLICIES, policies_of
 from bkctl.export.model.request import ExportRequest
@@ -58,7 +58,7 @@ class StoreContents:
         self,
         request: BackupRequest,
         export: ExportRequest,
-        opened: Opened,
+        opened: RenewableStores,
         executor: Executor,
         name: str,
         storage: Storage,
@@ -70,10 +70,10 @@ class StoreContents:
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
         self.notes = list(check_mode(stores, scope))
         check_has_versions(stores, scope)
-        found = plan_and_check(opened, wanted_by(request, scope, store_id, is_cancelled))
+        found = plan_and_check(opened, build_plan_input(request, scope, store_id, is_cancelled))
         stores = opened.stores
         peek = partial(
-            peek_schemas,
+            open_store_schemas,
             stores,
             found.regions,
             scope.end_ts,
@@ -99,12 +99,12 @@ class StoreContents:
             scope = replace(scope, keys=self.tables.keys)
         self.end_ts, self.has_plain_keys = scope.end_ts, scope.has_plain_keys
         job = Job(request, scope, stores, store_id, storage, name, Base(0, "", ""), time.time())
-        found, lost = take_losses(job, found, is_cancelled)
+        found, lost = find_corruption_losses(job, found, is_cancelled)
         read = plan_reads(job, found, executor.find_changes, lost)
         self.lost = tuple(self._lost(read.lost))
         self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
         self.minority, self.refused = read.minority, read.refused
-        self._job, self._read = job, with_states(job, read)
+        self._job, self._read = job, with_store_states(job, read)
         self.ranges = self._read.ranges
         self._estimates = [Estimates(each) for each in read.reads]
         self.settings = {
@@ -192,7 +192,7 @@ def store_contents(
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)
-    with Opened(partial(open_request, request, executor, is_cancelled, notify)) as opened:
+    with RenewableStores(partial(open_request, request, executor, is_cancelled, notify)) as opened:
         contents = StoreContents(request, export, opened, executor, name, storage, is_cancelled)
         with contextlib.closing(contents):
             yield contents
@@ -255,7 +255,7 @@ def check_clock(stores: Stores, end_ts: int, newest_ts: int) -> None:
     if newest_ts in (0, MAX_TS) or newest_ts <= end_ts:
         return
     is_stopped = not any(source.is_live for source in stores.sources)
-    if is_stopped and is_ahead(newest_ts, time.time()):
+    if is_stopped and is_in_future(newest_ts, time.time()):
         shown = format_ts(newest_ts)
         raise BkctlError(
             f"{stores.path}: the export is missing the latest commits: the store has commits at "

@@ -39,10 +39,10 @@ class ExportTask(ExportSettings, frozen=True):
 
         return export_raw(self, number, brange, database, saver, advance)
 
-    def note_at_hand(self, view: int) -> None:
+    def note_current_store(self, view: int) -> None:
         """Do nothing when reading backups, whose corrupt files are identified without RocksDB."""
         if not self.chain:
-            super().note_at_hand(view)
+            super().note_current_store(view)
 
     def open_view(self, view: int) -> Database:
         if self.chain_storage is None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from bkctl.errors import CorruptionError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.check.metadata import check_metadata
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain
@@ -37,7 +37,7 @@ def load_checked_chain(
 
 def _check(backup_dir: BackupDir) -> tuple[LoadedBackup | None, list[Finding]]:
     """Return the backup, and the problems of its backupmeta and of its SST files."""
-    checked = check_description(backup_dir)
+    checked = check_metadata(backup_dir)
     stored = checked.stored
     needed = {META_NAME, *(file.name for file in (stored.meta.files if stored else ()))}
     findings = [finding for finding in checked.findings if finding.file in needed]

@@ -54,7 +54,7 @@ class Finding(Struct, frozen=True):
         return f"{place}: {self.what}"
 
 
-def pairs_of(files: Sequence[BackupFile], is_raw: bool) -> list[tuple[BackupFile, ...]]:
+def group_files_by_range(files: Sequence[BackupFile], is_raw: bool) -> list[tuple[BackupFile, ...]]:
     """Group the files that must be checked together, in key order."""
     ordered = sorted(files, key=lambda file: (file.start_key, file.end_key, file.cf, file.name))
     if is_raw:

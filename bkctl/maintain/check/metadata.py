@@ -47,7 +47,7 @@ class Description(Struct, frozen=True):
     extra_files: tuple[str, ...] = ()
 
 
-def check_description(backup_dir: BackupDir, *, schemas: bool = False) -> Description:
+def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Description:
     """Read a backup's metadata and check it against the report and the directory listing.
 
     With `schemas`, also check the files that only br needs: schemas, DDL jobs and statistics. Raise

@@ -25,7 +25,7 @@ from bkctl.sst.read.reader import SstReader
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-MAX_TOLD = 1000
+MAX_REPORTED = 1000
 
 _Pick = Callable[[Sequence[bytes], Sequence[bytes]], Sequence[bytes]]
 
@@ -38,7 +38,7 @@ def unmatched_values(
 ) -> Iterator[tuple[str, str]]:
     """Yield (file name, problem) for mismatches between a range's write and default CF files.
 
-    Either file may be None. After `MAX_TOLD` mismatches, yield one that says so and stop.
+    Either file may be None. After `MAX_REPORTED` mismatches, yield one that says so and stop.
     """
     write_name = write_file.name if write_file else None
     default_name = default_file.name if default_file else None
@@ -56,11 +56,11 @@ def unmatched_values(
         )
         for count, (default_key, is_wanted) in enumerate(differences):
             file_name = (write_name if is_wanted else default_name) or ""
-            if count == MAX_TOLD:
+            if count == MAX_REPORTED:
                 yield (
                     file_name,
                     (
-                        f"more than {MAX_TOLD} default CF values and write records do not match; "
+                        f"more than {MAX_REPORTED} default CF values and write records do not match; "
                         "the rest are not listed"
                     ),
                 )

@@ -19,7 +19,7 @@ from itertools import compress
 from operator import itemgetter
 
 from bkctl.maintain.compare.differences import Chunk
-from bkctl.maintain.compare.feeds import BackupFeed, Feed, bound_of
+from bkctl.maintain.compare.feeds import BackupFeed, Feed, common_bound
 from bkctl.mvcc.format.keys import TS_SIZE
 
 Record = tuple[bytes, bytes]
@@ -48,7 +48,7 @@ class ChainFeed(BackupFeed):
         super().__init__(self._merge(), suffix)
 
     def _merge(self) -> Iterator[Chunk]:
-        while (bound := bound_of(self._layers)) is not None:
+        while (bound := common_bound(self._layers)) is not None:
             newest: _Newest = {}
             for number, layer in enumerate(self._layers):
                 for key, value in zip(*layer.take(bound), strict=True):

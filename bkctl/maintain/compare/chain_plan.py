@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.tso import physical_ms
 from bkctl.maintain.compare.causes import DifferenceCause
-from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Doubt, Layer
+from bkctl.maintain.compare.segments import ChainPart, ComparedRange, Layer, UncertainCommits
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
-from bkctl.repository.catalog.file_stats import family_of_file, parse_origin
+from bkctl.repository.catalog.file_stats import file_column_family, parse_origin
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
@@ -135,7 +135,7 @@ class _SortedFiles:
     """One backup's files of some column families, in key order."""
 
     def __init__(self, files: Iterable[BackupFile], families: Sequence[str]) -> None:
-        known = (each if each.cf else replace(each, cf=family_of_file(each)) for each in files)
+        known = (each if each.cf else replace(each, cf=file_column_family(each)) for each in files)
         ordered = sorted(known, key=_start_of)
         self._families = [[each for each in ordered if each.cf == family] for family in families]
         self.size = sum(each.size for family in self._families for each in family)
@@ -162,7 +162,7 @@ def _start_of(file: BackupFile) -> bytes:
     return file.start_key
 
 
-def _doubts(chain: Chain) -> Iterator[Doubt]:
+def _doubts(chain: Chain) -> Iterator[UncertainCommits]:
     """Yield the keys of Regions that were backed up without a quorum or with
     uncommitted entries.
     """
@@ -185,4 +185,6 @@ def _doubts(chain: Chain) -> Iterator[Doubt]:
         ):
             keys = KeySet.of(keys for region_id in ids for keys in regions.get(region_id, ()))
             if keys:
-                yield Doubt(cause, keys, backup.meta.start_version, backup.meta.end_version)
+                yield UncertainCommits(
+                    cause, keys, backup.meta.start_version, backup.meta.end_version
+                )

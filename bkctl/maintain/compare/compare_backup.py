@@ -30,7 +30,7 @@ from bkctl.maintain.compare.feeds import (
     BackupFeed,
     Feed,
     StoreFeed,
-    bound_of,
+    common_bound,
     file_chunks,
     raw_chunks,
 )
@@ -89,7 +89,7 @@ def compare_segment(
                 if len(first) < SHOWN_DIFFERENCES:
                     # For RawKV data the compared key includes its timestamp.
                     key = user_key[:-TS_SIZE] if snapshot.has_versions else user_key
-                    first.append(KeyDifference(raw_key_of(key, snapshot), what))
+                    first.append(KeyDifference(decode_user_key(key, snapshot), what))
         except BackupDamagedError as e:
             return Comparison(total, tuple(first), e.findings)
     return Comparison(total, tuple(first))
@@ -107,7 +107,7 @@ def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, 
     return bounds.lower(), bounds.upper()
 
 
-def raw_key_of(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
+def decode_user_key(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
     """Decode a data key without timestamp to a raw user key; return it unchanged if invalid."""
     if snapshot.has_plain_keys:
         return user_key[1:]
@@ -134,7 +134,7 @@ def differing_keys(
 
 
 def _compare_raw(store: Feed, backup: BackupFeed, advance: Advance) -> Found:
-    while (bound := bound_of((store, backup))) is not None:
+    while (bound := common_bound((store, backup))) is not None:
         ours, theirs = store.take(bound), backup.take(bound)
         if not is_equal(ours, theirs):
             yield from merge_records([ours], [theirs], backup.suffix)
@@ -151,7 +151,7 @@ class _TxnComparison:
 
     def run(self) -> Found:
         """Yield the user keys that differ, in order."""
-        while (bound := bound_of((self._store, self._backup))) is not None:
+        while (bound := common_bound((self._store, self._backup))) is not None:
             yield from self._compare_up_to(bound)
             self._backup.forget(bound)
         yield from (

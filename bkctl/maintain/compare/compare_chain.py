@@ -17,8 +17,8 @@ from bkctl.maintain.compare.chain_feed import ChainFeed, Record
 from bkctl.maintain.compare.compare_backup import (
     Comparison,
     data_bounds,
+    decode_user_key,
     differing_keys,
-    raw_key_of,
 )
 from bkctl.maintain.compare.difference_counts import DifferenceCounter, KeyDifference
 from bkctl.maintain.compare.differences import NOT_IN_STORE, Chunk
@@ -60,11 +60,11 @@ def compare_chain(
         0 if snapshot.has_plain_keys else TS_SIZE,
         _visibility_test(snapshot),
     )
-    judge, counter = Judge(database, snapshot, chain, bounds[1]), DifferenceCounter()
+    judge, counter = CauseFinder(database, snapshot, chain, bounds[1]), DifferenceCounter()
     findings: tuple[Finding, ...] = ()
     try:
         for user_key, what in differing_keys(feed, database, segment, snapshot, advance):
-            found = KeyDifference(raw_key_of(user_key, snapshot), what)
+            found = KeyDifference(decode_user_key(user_key, snapshot), what)
             cause = judge.cause_of(user_key, found, feed.newest(user_key))
             counter.add(replace(found, cause=cause))
     except BackupDamagedError as e:
@@ -130,7 +130,7 @@ class _Layers:
 # 20      10                     -               the chain has a version that the store never had
 
 
-class Judge:
+class CauseFinder:
     """Determines why keys differ between a chain and a store; keys must be passed in order.
 
     `upper` is the exclusive upper data key of the compared range. Methods raise CorruptionError if

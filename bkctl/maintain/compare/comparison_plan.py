@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.backup.model.request import RegionMapLoader
-from bkctl.cluster.raft_apply.replica_status import refuse_troubled
+from bkctl.cluster.raft_apply.replica_status import raise_for_replay_errors
 from bkctl.cluster.regions import ClusterRegions
 from bkctl.cluster.stores import Stores, open_stores
 from bkctl.codec.memcomparable import encode
@@ -23,7 +23,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.maintain.check.file import DEFAULT, WRITE
 from bkctl.maintain.check.metadata import Description
 from bkctl.maintain.compare.chain_plan import Chain, ChainPlan
-from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, segments_of
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.plan import make_plan, to_raw_key
 from bkctl.regions.region_map import is_before_end
@@ -88,7 +88,7 @@ def open_against(against: Against, meta: BackupMeta) -> Stores:
     )
     try:
         if stores.regions is None:
-            refuse_troubled(stores.replica_statuses)
+            raise_for_replay_errors(stores.replica_statuses)
         families = (family for group in _family_groups(meta) for family in group)
         stores.require(*(() if meta.is_raw_kv else ("lock",)), *families)
     except BaseException:
@@ -124,7 +124,7 @@ def plan_comparison(
             families[0],
             meta.api_version,
         )
-        segments = _outside_chain(segments_of(planned, meta.files, families), chain)
+        segments = _outside_chain(split_into_segments(planned, meta.files, families), chain)
         parts = _single_backup_segments(segments, snapshot, report)
         if chain is not None:
             parts = itertools.chain(_chain_segments(chain, planned, families, snapshot), parts)
@@ -224,7 +224,7 @@ def _why_no_replica(chosen: ClusterRegions, start_key: bytes, end_key: bytes, is
     return "no available store has a Region for these keys"
 
 
-def trouble_of(part: Comparable) -> str:
+def not_compared_message(part: Comparable) -> str:
     """Return the message that a key range was not compared, with the reason."""
     keys = KeySet((KeyRange(part.segment.start_key, part.segment.end_key),))
     return f"keys {keys} were not compared: {part.trouble}"

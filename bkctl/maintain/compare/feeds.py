@@ -171,7 +171,7 @@ def file_chunks(
         ) from None
 
 
-def bound_of(feeds: Iterable[Feed]) -> bytes | None:
+def common_bound(feeds: Iterable[Feed]) -> bytes | None:
     """Return the last user key that all unfinished feeds have buffered; None if all are done."""
     reached = [feed.last_user_key() for feed in feeds if feed.fill()]
     return min(reached, default=None)

@@ -24,7 +24,7 @@ class Layer(Struct, frozen=True):
     files: tuple[BackupFile, ...]
 
 
-class Doubt(Struct, frozen=True):
+class UncertainCommits(Struct, frozen=True):
     """Keys for which a backup may have missing or extra commits in `(start_ts, end_ts]`.
 
     `cause` is `MINORITY` for missing commits, and `UNCOMMITTED` for extra ones.
@@ -55,7 +55,7 @@ class ChainPart(Struct, frozen=True):
     layers: tuple[Layer, ...]
     newest: str
     since: int
-    doubts: tuple[Doubt, ...]
+    doubts: tuple[UncertainCommits, ...]
     may_be_collected: bool
     seen_at: int
 
@@ -97,7 +97,7 @@ class SnapshotSpec(Struct, frozen=True):
         return self.is_raw and not self.has_plain_keys
 
 
-def segments_of(
+def split_into_segments(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
     """Split the planned ranges and the files' ranges at all their boundaries, in key order.

@@ -20,14 +20,14 @@ from msgspec import Struct
 
 from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.check.metadata import Description, check_description
+from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.process.files.access import FILE_MODE
-from bkctl.process.shortage import advice_on, reason_of
+from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
 from bkctl.repository.catalog.summary import Claim, parse_claim, settings_in
 from bkctl.repository.locking.owner import this_process
-from bkctl.storage.base import NotFoundError, RandomReader, Storage, side_by_side
+from bkctl.storage.base import NotFoundError, RandomReader, Storage, map_concurrently
 
 _CHUNK = 1 << 20
 _SETTING = "copy_of"
@@ -41,7 +41,7 @@ class WantedFile(Struct, frozen=True):
     sha256: bytes = b""
 
 
-class Means(Struct, frozen=True):
+class CopyContext(Struct, frozen=True):
     """The resources and callbacks of a copy.
 
     `folder` holds temporary files. `take` applies the rate limit before bytes are read, `tell`
@@ -60,7 +60,9 @@ class BackupCopy:
     `kept` counts the files that an earlier run had already copied.
     """
 
-    def __init__(self, own: BackupDir, theirs: BackupDir, target: Storage, means: Means) -> None:
+    def __init__(
+        self, own: BackupDir, theirs: BackupDir, target: Storage, means: CopyContext
+    ) -> None:
         self._source_dir, self._target_dir, self._target, self._means = own, theirs, target, means
         self._staging = means.folder
         self._sizes: dict[str, int] = {}
@@ -74,7 +76,7 @@ class BackupCopy:
         `check` is called just before finalizing and raises if the run may not continue. Raise
         UsageError if the target directory belongs to another run, StorageError or CancelledError.
         """
-        description = check_description(self._source_dir, schemas=True)
+        description = check_metadata(self._source_dir, schemas=True)
         stored = description.stored
         findings = tuple(_relevant(description))
         if findings or stored is None:
@@ -83,7 +85,7 @@ class BackupCopy:
         self._claim_or_resume(claim, stored.sha256)
         self._sizes = {info.name: info.size for info in self._target_dir.list_files()}
         self._staging = self._target.staging_dir(self._target_dir.name) or self._means.folder
-        side_by_side(self._copy_if_needed, enumerate(_files_of(description)))
+        map_concurrently(self._copy_if_needed, enumerate(_files_of(description)))
         if self._findings:
             return tuple(self._findings)
         self._copy_report_and_tags()
@@ -159,7 +161,7 @@ class BackupCopy:
             return "is missing"
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written ({reason_of(e)}){advice_on(e)}, or "
+                f"{e.filename or path}: cannot be written ({os_error_reason(e)}){write_error_advice(e)}, or "
                 "specify a different --work-dir"
             ) from None
         if file.size and size != file.size:

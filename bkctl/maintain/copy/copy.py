@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from bkctl.errors import UsageError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.copy.backup import BackupCopy, Means
+from bkctl.maintain.copy.backup import BackupCopy, CopyContext
 from bkctl.maintain.copy.log_backup import LogCopy
 from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, make_copy_plan
 from bkctl.maintain.fetch.progress import Advance, FetchProgress
@@ -138,14 +138,16 @@ class _Copier:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
             take = bucket.take if bucket else lambda nbytes: None
-            means = Means(folder, take, count.add, is_cancelled)
+            means = CopyContext(folder, take, count.add, is_cancelled)
             for backup in plan.backups:
                 done[backup.name] = _existing_result(plan, backup) or self._copy(
                     backup, means, done
                 )
         return list(done.values())
 
-    def _copy(self, backup: BackupSummary, means: Means, done: Mapping[str, Copied]) -> Copied:
+    def _copy(
+        self, backup: BackupSummary, means: CopyContext, done: Mapping[str, Copied]
+    ) -> Copied:
         base = done.get(self._bases.get(backup.name, ""))
         if base is not None and not base.is_there:
             why = f"depends on {base.name}, which was not copied"

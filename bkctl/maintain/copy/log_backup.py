@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 from bkctl.errors import UsageError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.copy.backup import BackupCopy, Means, WantedFile
+from bkctl.maintain.copy.backup import BackupCopy, CopyContext, WantedFile
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
 from bkctl.repository.catalog.log_backup import CHECKPOINT_FOLDER, METADATA_FOLDER, list_log_files
-from bkctl.storage.base import NotFoundError, Storage, side_by_side
+from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 
 _MAX_SMALL_FILE = 1 << 20
 
@@ -24,7 +24,12 @@ class LogCopy:
     """Copies one log backup. `kept` of its `files` were in the target already."""
 
     def __init__(
-        self, source: Storage, own: BackupDir, target: Storage, theirs: BackupDir, means: Means
+        self,
+        source: Storage,
+        own: BackupDir,
+        target: Storage,
+        theirs: BackupDir,
+        means: CopyContext,
     ) -> None:
         self._source, self._own, self._target, self._theirs = source, own, target, theirs
         self._means = means
@@ -70,7 +75,7 @@ class LogCopy:
             self._means.tell(file.size)
             return None
 
-        findings = tuple(filter(None, side_by_side(copy_one, enumerate(new))))
+        findings = tuple(filter(None, map_concurrently(copy_one, enumerate(new))))
         self._target.discard_staging(self._theirs.name)
         return findings
 

@@ -13,9 +13,9 @@ from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
-from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.storage.base import NotFoundError, Storage, side_by_side
+from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
 
 _CHUNK = 1 << 20
@@ -88,14 +88,14 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         chosen = tuple(_named(catalog, request))
     else:
         chosen, left_out = _all(catalog, request)
-    is_there = side_by_side(lambda backup: _is_in_target(source, target, backup.name), chosen)
+    is_there = map_concurrently(lambda backup: _is_in_target(source, target, backup.name), chosen)
     # A log backup grows, so its copy is never finished.
     present = [
         backup
         for backup, there in zip(chosen, is_there, strict=True)
         if there and backup.state is not BackupState.LOG
     ]
-    lacking = find_lacking(target, present)
+    lacking = find_backups_with_missing_files(target, present)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(

@@ -26,19 +26,19 @@ from msgspec import Struct
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.fetch.local_files import FilesAtHand
+from bkctl.maintain.fetch.local_files import LocalFileCache
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE, lets_group_read
-from bkctl.process.shortage import advice_on, reason_of
+from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.sst.write.range_filter import write_window
+from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.base import NotFoundError, RandomReader, Storage
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def plan_parts(
                 f"{backup_dir.name}/{file.name}",
                 backup_dir.object_name(file.name),
                 file,
-                family_of_file(file),
+                file_column_family(file),
                 window,
                 None if window is None else keys,
             )
@@ -95,7 +95,7 @@ def plan_parts(
     return parts
 
 
-class How(str, Enum):
+class FetchMethod(str, Enum):
     """The method by which a file was fetched."""
 
     LINKED = "linked"
@@ -108,7 +108,7 @@ class ReadyFile(Struct, frozen=True):
     """The result of fetching a file; `path` is None if it is corrupt or has no wanted keys."""
 
     planned: PlannedFile
-    how: How
+    how: FetchMethod
     path: Path | None
     finding: Finding | None = None
 
@@ -129,7 +129,7 @@ class FileFetcher:
         *,
         verify: bool,
         cipher: Cipher | None = None,
-        at_hand: FilesAtHand | None = None,
+        at_hand: LocalFileCache | None = None,
         rate: int | None = None,
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> None:
@@ -173,40 +173,42 @@ class FileFetcher:
                 return ReadyFile(planned, how, path)
             part = path.with_suffix(".part")
             with FileReader(path) as reader:
-                written = write_window(
+                written = write_key_range(
                     reader, planned.shown_name, part, *planned.window, self._check_stopping
                 )
             path.unlink()
-            return ReadyFile(planned, How.REWRITTEN, part if written else None)
+            return ReadyFile(planned, FetchMethod.REWRITTEN, part if written else None)
         except NotFoundError:
             return self._damaged(planned, "is missing")
         except CorruptionError as e:
             return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written ({reason_of(e)}){advice_on(e)}"
+                f"{e.filename or path}: cannot be written ({os_error_reason(e)}){write_error_advice(e)}"
             ) from None
 
     def _damaged(self, planned: PlannedFile, what: str) -> ReadyFile:
         (self._staging / f"{planned.number:08d}.sst").unlink(missing_ok=True)
-        return ReadyFile(planned, How.FETCHED, None, Finding(planned.shown_name, None, what))
+        return ReadyFile(
+            planned, FetchMethod.FETCHED, None, Finding(planned.shown_name, None, what)
+        )
 
-    def _link_or_copy(self, planned: PlannedFile, path: Path) -> How:
+    def _link_or_copy(self, planned: PlannedFile, path: Path) -> FetchMethod:
         """Link or copy a file, and compare its size and hash with what backupmeta says."""
         file = planned.file
         if not file.cipher_iv and self._link(planned.object_name, path):
             _check_size(file, path.stat().st_size)
             if self._verify:
                 _check_hash(file, self._hash_file(path, lambda data: data, self._take))
-            return How.LINKED
+            return FetchMethod.LINKED
         if self._at_hand is not None and self._take_kept(self._at_hand, file, path):
-            return How.KEPT
+            return FetchMethod.KEPT
         with self._storage.open(planned.object_name) as reader:
             _check_size(file, reader.size)
             self._fetch_from(reader, planned, path)
-        return How.FETCHED
+        return FetchMethod.FETCHED
 
-    def _take_kept(self, at_hand: FilesAtHand, file: BackupFile, path: Path) -> bool:
+    def _take_kept(self, at_hand: LocalFileCache, file: BackupFile, path: Path) -> bool:
         """Link a local file from an earlier restore if it matches; return whether one did."""
         if at_hand.take(file.sha256, path):
             if self._hash_file(path, self._decrypting(file)) == file.sha256:

@@ -25,7 +25,7 @@ _PARTIAL_NAME = re.compile(r"([0-9a-f]{64})\.\d+\.new")
 _PRIVATE_MODE = 0o600
 
 
-class FilesAtHand:
+class LocalFileCache:
     """A thread-safe cache of backup files on this machine, keyed by SHA-256.
 
     It covers the downloads in `folder` and the `older` files of the directory being updated.

@@ -43,7 +43,7 @@ class FetchCounter:
         self._advance(FetchProgress(self._files, self._total_files, self._size, self._total_size))
 
 
-class Passage:
+class ScanProgress:
     """Tracks the progress of a scan in key order by counting the files that it has passed."""
 
     def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:

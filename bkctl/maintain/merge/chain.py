@@ -23,14 +23,14 @@ from bkctl.maintain.merge.plan import LayeredFile, MergeRange, plan_ranges
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
-from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
 )
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.catalog.summary import BackupSummary
@@ -67,7 +67,7 @@ class MergeChain(Struct, frozen=True):
     uncovered: KeySet = NO_KEYS
     has_schemas: bool = False
     family: str = ""
-    through: Through = NOT_COMPLETE
+    through: RecoveryPoints = NOT_COMPLETE
     lineages: tuple[StoreLineage, ...] = ()
 
     @property
@@ -182,7 +182,7 @@ def _family_of(storage: Storage, links: Sequence[LoadedBackup]) -> str:
     if not links[-1].meta.is_raw_kv:
         return ""
     families = {each.cf for link in links for each in link.meta.raw_ranges}
-    families |= {family_of_file(file) for link in links for file in link.meta.files}
+    families |= {file_column_family(file) for link in links for file in link.meta.files}
     if len(families) > 1:
         raise UsageError(
             f"{storage.url}: cannot merge a chain that has RawKV data of several column families "

@@ -20,18 +20,18 @@ from msgspec import Struct, field, structs
 from bkctl import __version__
 from bkctl.backup.dispatch.dispatcher import BackupRun, RunResult
 from bkctl.backup.finalize.br_schemas import with_schemas
-from bkctl.backup.finalize.report import status_of, with_figures
+from bkctl.backup.finalize.report import status_of, with_statistics
 from bkctl.backup.finalize.resume import (
     BY_TABLE,
     MERGED_SHA256,
-    begun_by_table,
     check_same_settings,
     cipher_settings,
     claim_info,
     keep_finished,
+    was_started_by_table,
 )
 from bkctl.backup.finalize.throughput import PaceNotes
-from bkctl.backup.model.range_progress import finished_span, left_of
+from bkctl.backup.model.range_progress import finished_span, subtract_spans
 from bkctl.backup.worker.messages import DEFAULT_SST_MAX_SIZE, StoreSnapshotRef
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.merge.chain import MergeChain, read_chain
@@ -177,7 +177,7 @@ def _name(request: MergeRequest, chain: MergeChain) -> str:
 
 def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
     """Return the chain without schemas if the resumed merge did not split files by table."""
-    if backup_dir.read_claim() is None or begun_by_table(backup_dir, None):
+    if backup_dir.read_claim() is None or was_started_by_table(backup_dir, None):
         return chain
     return structs.replace(chain, has_schemas=False)
 
@@ -296,7 +296,7 @@ def _run(
 ) -> RunResult:
     """Merge the unfinished ranges; the result also includes those of earlier runs."""
     spans = [finished_span(record, chain.has_plain_keys) for record in finished]
-    left = list(left_of(chain.ranges, spans))
+    left = list(subtract_spans(chain.ranges, spans))
     total = len(left)
     jobs = max(1, min(request.jobs, total))
     portions = Portions(left, portion_size(chain.size, jobs))
@@ -353,7 +353,7 @@ def _report(
         lineages=chain.lineages,
         contents=tuple(sorted(result.contents, key=lambda each: each.keys.start_key)),
     )
-    return with_figures(report, result)
+    return with_statistics(report, result)
 
 
 def _meta(chain: MergeChain, result: RunResult) -> BackupMeta:

@@ -25,8 +25,8 @@ from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process import heartbeat
 from bkctl.process.files.trees import remove_folder
-from bkctl.process.folders import making_files
-from bkctl.process.shortage import what_failed
+from bkctl.process.folders import temp_file_errors
+from bkctl.process.shortage import describe_failure
 from bkctl.sst.check.validation import check_ends
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.url import OpenedStorage
@@ -49,7 +49,7 @@ class MergeTask(BackupTask, frozen=True):
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
-    def note_at_hand(self, view: int) -> None:
+    def note_current_store(self, view: int) -> None:
         """Do nothing: the current files are noted when the temporary store is built."""
 
     def open_view(self, view: int) -> Database:
@@ -77,7 +77,7 @@ def run_portion(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> Non
             _fail(job, emit, e.kind, str(e))
             return
         except (OSError, MemoryError) as e:
-            _fail(job, emit, "other", what_failed(e))
+            _fail(job, emit, "other", describe_failure(e))
             return
         run_job(RangeJob(replace(task, layered=layered), job.ranges), emit, cancelled)
 
@@ -102,7 +102,7 @@ def _portion_store(
 ) -> Iterator[LayeredStore]:
     """Build a temporary store from `files`, and delete it at the end of the `with` block."""
     stores = task.views[0].db_dir
-    with making_files(stores):
+    with temp_file_errors(stores):
         folder = Path(tempfile.mkdtemp(prefix="portion-", dir=stores))
     try:
         ready = _fetch(task, files, folder, cancelled)

@@ -15,12 +15,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CorruptionError, UsageError
-from bkctl.maintain.check.file import Finding, pairs_of
+from bkctl.maintain.check.file import Finding, group_files_by_range
 from bkctl.maintain.check.log_backup import check_log_backup
-from bkctl.maintain.check.metadata import Description, check_description
+from bkctl.maintain.check.metadata import Description, check_metadata
 from bkctl.maintain.compare.chain_plan import Chain, read_chain
 from bkctl.maintain.compare.comparison_plan import Against as Against
-from bkctl.maintain.compare.comparison_plan import open_against, plan_comparison, trouble_of
+from bkctl.maintain.compare.comparison_plan import (
+    not_compared_message,
+    open_against,
+    plan_comparison,
+)
 from bkctl.maintain.compare.difference_counts import Count, Differences, add_up, add_up_chain
 from bkctl.maintain.verify.dispatcher import VerifyRun
 from bkctl.maintain.verify.level import Level
@@ -43,7 +47,7 @@ from bkctl.repository.catalog.listing import (
     root_name,
 )
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -230,7 +234,7 @@ class Verifier:
         """
         started_at = time.monotonic()
         backup_dir = open_backup(self._storage, name)
-        description = check_description(backup_dir, schemas=True)
+        description = check_metadata(backup_dir, schemas=True)
         meta = description.meta
         if meta is not None and meta.start_version and not meta.end_version:
             summary = self._read_catalog().chains.look_up(name)
@@ -322,7 +326,9 @@ class Verifier:
     def _missing(self, below: Sequence[BackupSummary]) -> Iterator[Finding]:
         """Yield a finding for each of these base backups that is corrupt or has missing files."""
         new = [each for each in below if each.name not in self._counted]
-        lacking = find_lacking(self._storage, [each for each in new if each.is_complete])
+        lacking = find_backups_with_missing_files(
+            self._storage, [each for each in new if each.is_complete]
+        )
         self._counted |= {each.name: lacking.get(each.name, each) for each in new}
         for each in below:
             if not (found := self._counted[each.name]).is_complete:
@@ -342,7 +348,7 @@ class Verifier:
         if self._level is Level.SIZE:
             return []
         deep = self._level is Level.DEEP
-        pairs = pairs_of(meta.files, meta.is_raw_kv)
+        pairs = group_files_by_range(meta.files, meta.is_raw_kv)
         if self._subset is not None:
             pairs = self._subset.of(name, pairs)
         return [
@@ -373,7 +379,7 @@ class Verifier:
             not_compared: list[JobResult] = []
             for part in plan_comparison(stores, against, backup_dir, meta, description, chain):
                 if part.trouble:
-                    not_compared.append(JobResult(error=trouble_of(part)))
+                    not_compared.append(JobResult(error=not_compared_message(part)))
                     continue
                 source = stores.sources[part.number]
                 jobs.append(

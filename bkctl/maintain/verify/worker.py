@@ -22,7 +22,7 @@ from bkctl.maintain.verify.messages import (
     VerifyJob,
 )
 from bkctl.process import heartbeat
-from bkctl.process.shortage import what_failed
+from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.storage.url import OpenedStorage
 from bkctl.store.db.database import Database
@@ -85,7 +85,7 @@ def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) ->
     except BkctlError as e:
         result = JobResult(error=str(e) if e.kind == "other" else f"{e.kind}: {e}")
     except (OSError, MemoryError) as e:
-        result = JobResult(error=what_failed(e))
+        result = JobResult(error=describe_failure(e))
     emit(result)
     gc.collect(0)
 

@@ -22,7 +22,7 @@ _SIZE_STEP = 4 << 20
 _RECORDS_STEP = 40 << 10
 
 
-class SizeNotes:
+class RangePropertiesCollector:
     """A collector for `tikv.range_index`: the cumulative size and record count at sampled keys."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class SizeNotes:
         self._noted_size, self._noted_records = size, records
 
 
-class VersionNotes:
+class MvccPropertiesCollector:
     """A collector of the MVCC statistics of a write CF file."""
 
     def __init__(self) -> None:

@@ -55,7 +55,7 @@ def decode_data_key(data_key: bytes) -> bytes:
     return decode(data_key[1:])
 
 
-def about(error: _Error, data_key: bytes) -> _Error:
+def attach_raw_key(error: _Error, data_key: bytes) -> _Error:
     """Set `error.raw_key` from a versioned data key, if that can be decoded, and return `error`."""
     with contextlib.suppress(CorruptionError):
         error.raw_key = split_versioned(data_key)[0]

@@ -19,7 +19,7 @@ from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 
-WHAT_TO_DO = (
+LOCK_REMEDY = (
     "; if the cluster is running, pass --pd to have it resolve the lock; otherwise specify an "
     "--end-ts below start_ts"
 )

@@ -12,7 +12,7 @@ _GROUP = 9
 _FULL = 0xFF
 
 
-def raw_keys_of(data_keys: ByteStrings) -> ByteStrings:
+def decode_raw_keys(data_keys: ByteStrings) -> ByteStrings:
     """Decode memcomparable data keys with timestamps to raw user keys.
 
     Raise CorruptionError for a malformed key.

@@ -43,10 +43,10 @@ class VersionKeys(Struct):
             shortest = keys[int(keys.lengths.argmin())]
             raise CorruptionError(f"key {shortest.hex().upper()} is not a versioned key")
         is_new = keys.trimmed(0, TS_SIZE).differs_from_previous(previous)
-        return cls(keys, timestamps_of(keys), is_new)
+        return cls(keys, decode_timestamps(keys), is_new)
 
 
-def timestamps_of(keys: ByteStrings) -> U64:
+def decode_timestamps(keys: ByteStrings) -> U64:
     """Return the timestamps of versioned keys."""
     return ~keys.words(-TS_SIZE, ">")
 

@@ -28,7 +28,7 @@ from bkctl.mvcc.format.version_batch import VersionKeys
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.raw_scan import is_deletion
 
-ENOUGH = 4096
+MIN_BATCH_RECORDS = 4096
 """The number of records that are collected before they are returned."""
 # The hash table for matching keys has four to eight slots per key.
 _SPARE_BITS = 2
@@ -74,7 +74,7 @@ class ChangedRecords:
         Raise NoBaseError if the chain cannot serve as a base, and the errors of the store's scan.
         """
         found: list[tuple[bytes, bytes]] = []
-        while len(found) < ENOUGH:
+        while len(found) < MIN_BATCH_RECORDS:
             reached = [side.reached for side in (self._ours, self._theirs) if side.fill()]
             if not reached:
                 break

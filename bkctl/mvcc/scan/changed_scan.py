@@ -11,7 +11,7 @@ from bkctl.errors import BkctlError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.changed_records import (
-    ENOUGH,
+    MIN_BATCH_RECORDS,
     RAW_PAIRS,
     WRITES,
     ChangedRecords,
@@ -26,7 +26,7 @@ from bkctl.store.db.database import Database
 _ANY_TIME = 1
 
 
-class OtherPastError(BkctlError):
+class BaseMismatchError(BkctlError):
     """The store's state at the backup chain's end differs from the chain, which must be read."""
 
 
@@ -95,7 +95,7 @@ class NewerRecords:
         """
         keys: list[bytes] = []
         values: list[bytes] = []
-        while len(keys) < ENOUGH and (read := next(self._reads, None)) is not None:
+        while len(keys) < MIN_BATCH_RECORDS and (read := next(self._reads, None)) is not None:
             newer = self._newer(*read)
             keys += read[0].take(newer).tolist()
             values += read[1].take(newer).tolist()
@@ -104,7 +104,7 @@ class NewerRecords:
         # A GC fence removes a key without a delete, so any fence fails the proof. That is why the
         # past state needs no fence check.
         if self._present.has_fenced or self._past_sum.digest() != self._chain_digest:
-            raise OtherPastError(
+            raise BaseMismatchError(
                 "the store's data at the base backup's timestamp no longer matches the base backup"
             )
         return None

@@ -16,7 +16,7 @@ from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.entry_batch import EntrySegment
-from bkctl.mvcc.format.keys import about
+from bkctl.mvcc.format.keys import attach_raw_key
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
@@ -118,7 +118,7 @@ class LongValues:
             try:
                 self._scan.resolve(keys.slice(row, row + 1), stored.slice(row, row + 1))
             except CorruptionError as e:
-                return about(e, keys[row])
+                return attach_raw_key(e, keys[row])
         return None
 
     def _look_up(self, keys: ByteStrings) -> StoredValues | None:
@@ -177,7 +177,7 @@ def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
 
 
 def _missing(key: bytes) -> CorruptionError:
-    return about(
+    return attach_raw_key(
         CorruptionError(
             f"the value of {key.hex().upper()} is missing from the default column family, "
             "although a write record refers to it; the store is corrupt"

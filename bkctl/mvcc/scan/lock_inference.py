@@ -22,7 +22,7 @@ FindEnd = Callable[[bytes, int], End | None]
 """Returns the outcome recorded on any store for (raw user key, start_ts), or None."""
 
 
-def presume_end(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
+def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindEnd) -> End | None:
     """Infer the outcome of a transaction whose primary key has no commit or rollback record.
 
     Return None if the store for one of its keys is unavailable.

@@ -32,7 +32,7 @@ from bkctl.mvcc.format.keys import (
 )
 from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.format.write import ROLLBACK, parse_write
-from bkctl.mvcc.scan.lock_inference import End, Home, presume_end
+from bkctl.mvcc.scan.lock_inference import End, Home, infer_txn_outcome
 from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
 
 _BATCH = 256
@@ -86,7 +86,7 @@ class LockDecider:
                 self._known.clear()
             found, is_presumed = self._find_end(*asked), False
             if found is None and self._home is not None:
-                found, is_presumed = presume_end(*asked, self._home, self._find_end), True
+                found, is_presumed = infer_txn_outcome(*asked, self._home, self._find_end), True
             if found is None:
                 return None
             self._known[asked] = found[0], is_presumed

@@ -21,7 +21,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.accounting import Accounting
-from bkctl.mvcc.format.keys import TS_SIZE, about
+from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
 from bkctl.mvcc.format.version_batch import VersionKeys
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1TTL, API_V2, expired_by
 from bkctl.store.db.database import Database
@@ -141,7 +141,7 @@ class Tails(Struct, frozen=True):
                 f"the value of {keys[number].hex().upper()} ends in the flags "
                 f"{int(flags[number]):#04x}, which are not valid in API V2"
             )
-            raise about(error, keys[number])
+            raise attach_raw_key(error, keys[number])
         has_expiry = (flags & _HAS_EXPIRY) != 0
         expiries = np.zeros(len(flags), np.uint64)
         index = np.flatnonzero(has_expiry)
@@ -194,6 +194,6 @@ def _check_lengths(keys: ByteStrings, values: ByteStrings, least: int) -> None:
             f"{version}; the store is corrupt, or uses a different API version"
         )
         if version == API_NAMES[API_V2]:
-            raise about(error, key)
+            raise attach_raw_key(error, key)
         error.raw_key = key[1:]
         raise error

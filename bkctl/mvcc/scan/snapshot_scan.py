@@ -16,7 +16,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.entries.entry_batch import BATCH_LIMIT, EntryBatch, EntrySegment
 from bkctl.mvcc.format.keys import MAX_TS, decode_data_key
-from bkctl.mvcc.format.lock import WHAT_TO_DO, DecidedLock, Lock, parse_lock
+from bkctl.mvcc.format.lock import LOCK_REMEDY, DecidedLock, Lock, parse_lock
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.lock_resolution import Decider, WithDecided, committed_records
 from bkctl.mvcc.scan.visible_versions import Picker
@@ -194,7 +194,7 @@ def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> KeyIsL
     why = "add --resolve-locks" if decider is None else decider.why_undecided(lock)
     error = KeyIsLockedError(
         f"key is locked: key {raw_key.hex().upper()}, primary {lock.primary.hex().upper()}, "
-        f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}{WHAT_TO_DO}"
+        f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}{LOCK_REMEDY}"
     )
     error.raw_key = raw_key
     return error

@@ -16,7 +16,7 @@ from msgspec import Struct
 from bkctl.codec.strings import I64, U8, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.entries.entry_batch import EntrySegment
-from bkctl.mvcc.format.keys import TS_SIZE, about
+from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
 from bkctl.mvcc.format.version_batch import (
     DamagedRecordError,
     VersionKeys,
@@ -147,4 +147,4 @@ class Picker:
 
 
 def _at_key(error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
-    return about(CorruptionError(f"{error} at key {keys[row].hex().upper()}"), keys[row])
+    return attach_raw_key(CorruptionError(f"{error} at key {keys[row].hex().upper()}"), keys[row])

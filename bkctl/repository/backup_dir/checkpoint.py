@@ -33,7 +33,7 @@ from bkctl.errors import StorageError
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
-from bkctl.storage.base import Storage, check_name, side_by_side
+from bkctl.storage.base import Storage, check_name, map_concurrently
 
 _MAX_RECORD = 64 << 20
 # Enough JSON values for the files of a 10 TiB range.
@@ -142,7 +142,7 @@ def read_checkpoints(
     An invalid record is skipped, so its ranges are backed up again.
     """
     names = [info.name for info in storage.list(f"{backup_name}/{folder}")]
-    records = side_by_side(lambda name: _read(storage, name), names)
+    records = map_concurrently(lambda name: _read(storage, name), names)
     found = [finished for record in records for finished in record]
     return sorted(found, key=lambda finished: finished.start_key)
 

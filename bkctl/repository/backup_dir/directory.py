@@ -28,7 +28,7 @@ from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import interrupts
-from bkctl.repository.backup_dir.encryption import ends_as_sst, without_idle_ivs
+from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.br_compat import is_own
@@ -55,7 +55,7 @@ from bkctl.storage.base import (
     RandomReader,
     Storage,
     failure,
-    side_by_side,
+    map_concurrently,
 )
 from bkctl.storage.stored import StoredObject, open_stored
 
@@ -217,10 +217,10 @@ class BackupDir:
         if not self._storage.retains:
             return
         files = {self.object_name(file.name) for file in meta.files}
-        side_by_side(self._storage.retain, files)
+        map_concurrently(self._storage.retain, files)
         check()
         # These come last, because a run that resumes after an interruption here replaces them.
-        side_by_side(self._storage.retain, self._auxiliary_files())
+        map_concurrently(self._storage.retain, self._auxiliary_files())
 
     def _auxiliary_files(self) -> list[str]:
         """Return the object names of the report and the metadata index files."""
@@ -282,7 +282,7 @@ class BackupDir:
             unopened = () if meta.tables is None else meta.tables.unopened
             names = (*index_names, *(each.name for each in unopened))
             sha256 = stored.sha256()
-        return StoredMeta(without_idle_ivs(self.open_file, meta), sha256, names)
+        return StoredMeta(without_unused_ivs(self.open_file, meta), sha256, names)
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
         """Stream the metadata entries to `sink`; return the header and the SHA-256 of backupmeta.

@@ -35,7 +35,7 @@ _TRIED_FILES = 3
 _CHUNK = 1 << 20
 
 
-def without_idle_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
+def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
     """Return `meta` with `cipher_iv` cleared if the files are not actually encrypted.
 
     If no valid file is available to test, assume plaintext: br would have encrypted backupmeta too.

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.tso import IN_FLIGHT, compose, is_ahead
+from bkctl.codec.tso import IN_FLIGHT, compose, is_in_future
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, NO_KEYS, CoveredKeys, KeySet
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
 
 
-class Through(Struct, frozen=True):
+class RecoveryPoints(Struct, frozen=True):
     """Disjoint key sets with their recovery points (TSOs), newest first.
 
     Keys that are in none of the sets have no recovery point.
@@ -34,7 +34,7 @@ class Through(Struct, frozen=True):
     parts: tuple[tuple[int, KeySet], ...] = ()
 
     @classmethod
-    def of(cls, entries: Iterable[tuple[int, KeySet]]) -> Through:
+    def of(cls, entries: Iterable[tuple[int, KeySet]]) -> RecoveryPoints:
         """Combine (recovery point, keys) entries; a key in several entries gets the lowest one."""
         by_time: dict[int, KeySet] = {}
         for ts, keys in entries:
@@ -74,7 +74,7 @@ class Through(Struct, frozen=True):
             found += (replace(each, keys=part, through=0) for part in rest.ranges)
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
-    def after(self, covered: Iterable[CoveredKeys]) -> Through:
+    def after(self, covered: Iterable[CoveredKeys]) -> RecoveryPoints:
         """Return the recovery points after restoring a backup of `covered` over this state."""
         by_window: dict[tuple[int, int], list[CoveredKeys]] = {}
         for each in covered:
@@ -90,13 +90,13 @@ class Through(Struct, frozen=True):
                 entries.append((0, baseless))
                 keys = keys - baseless
             entries.append((through, keys))
-        return Through.of(entries)
+        return RecoveryPoints.of(entries)
 
 
-NOT_COMPLETE = Through()
+NOT_COMPLETE = RecoveryPoints()
 
 
-def told_through(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:
+def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = True) -> int:
     """Infer the recovery point of a backup that does not record one; return 0 if it is unknown.
 
     `is_own` says whether bkctl took the backup; backups taken by br never have a report.
@@ -105,7 +105,7 @@ def told_through(report: Report | None, end_ts: int, *, is_own: bool = True) -> 
         return 0 if is_own else end_ts
     if report.minority or report.lost or any(map(_reports_unread_raft_log, report.notes)):
         return 0
-    if report.started_at and is_ahead(end_ts, report.started_at):
+    if report.started_at and is_in_future(end_ts, report.started_at):
         return max(0, compose(max(0, int(report.started_at * 1000))) - IN_FLIGHT)
     return end_ts
 

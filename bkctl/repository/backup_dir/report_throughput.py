@@ -18,7 +18,7 @@ from bkctl.codec.json_struct import Count, Hex
 from bkctl.repository.backup_dir.report_fields import Duration, written
 
 
-class Took(Struct, frozen=True):
+class RangeTimings(Struct, frozen=True):
     """The seconds spent scanning a range and saving its files."""
 
     scan: Duration
@@ -32,7 +32,7 @@ class SlowRange(Struct, frozen=True):
     start_key: Hex
     end_key: Hex
     regions: Count
-    took: Took = field(name="seconds")
+    took: RangeTimings = field(name="seconds")
     total_kvs: Count
     total_bytes: Count
 

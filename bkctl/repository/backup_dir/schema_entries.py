@@ -16,7 +16,7 @@ from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME
-from bkctl.repository.backupmeta.proto_fields import fields_of, take_entry
+from bkctl.repository.backupmeta.proto_fields import iter_fields, take_entry
 from bkctl.repository.backupmeta.schema_message import SchemaEntry, read_entry
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class _EntryReader(Generic[_T]):
         with self._backup_dir.open_meta() as stored:
             nodes: list[tuple[int, int]] = []
             stream = stored.whole()
-            for field in fields_of(stream, stored.size, self._source):
+            for field in iter_fields(stream, stored.size, self._source):
                 if field.is_bytes and field.number == inline_field:
                     yield self._decode(stream, field.start + field.size, self._source)
                 elif field.is_bytes and field.number == index_field:
@@ -71,7 +71,7 @@ class _EntryReader(Generic[_T]):
                 yield from self._read_node(stored.part(start, end), end, self._source, 0)
 
     def _read_node(self, stream: ByteStream, end: int, where: str, depth: int) -> Iterator[_T]:
-        for field in fields_of(stream, end, where):
+        for field in iter_fields(stream, end, where):
             if field.is_bytes and field.number == self._node_field:
                 yield self._decode(stream, field.start + field.size, where)
             elif field.is_bytes and field.number == _NODE_OBJECTS:

@@ -32,7 +32,7 @@ def is_by_br_of_tables(br_version: str, *, is_raw_kv: bool, is_txn_kv: bool) -> 
     return not (is_own(br_version) or is_raw_kv or is_txn_kv)
 
 
-def start_of(head: backup_pb2.BackupMeta) -> int:
+def backup_start_ts(head: backup_pb2.BackupMeta) -> int:
     """Return a backup's start timestamp, which is 0 for a full backup.
 
     Early br versions marked a full backup by setting the start equal to the end.
@@ -50,7 +50,9 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
     return _READS_BARE_DATABASES if layout == FULL and has_bare_database else ""
 
 
-def reader_of(layout: str, api_version: int, *, is_encrypted: bool, least: str = "") -> str:
+def describe_br_reader(
+    layout: str, api_version: int, *, is_encrypted: bool, least: str = ""
+) -> str:
     """Describe the br command that restores this layout; `least` is the result of `least_br`."""
     # br expects backupmeta to be encrypted too, and computes wrong Regions for API V2 RawKV data.
     is_tricky = is_encrypted or (layout == RAW and api_version == API_V2)
@@ -59,7 +61,7 @@ def reader_of(layout: str, api_version: int, *, is_encrypted: bool, least: str =
     return f"{_READERS[layout]}{since}{hint}"
 
 
-def layout_of(head: backup_pb2.BackupMeta) -> str:
+def detect_layout(head: backup_pb2.BackupMeta) -> str:
     """Return a backup's layout, based on the header fields of its backupmeta."""
     if head.is_raw_kv:
         return RAW

@@ -22,7 +22,7 @@ from msgspec import Struct
 from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
-from bkctl.repository.backupmeta.br_compat import start_of
+from bkctl.repository.backupmeta.br_compat import backup_start_ts
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.backupmeta.schema_message import SchemaEntry
 from bkctl.repository.backupmeta.stream_parser import (
@@ -297,7 +297,7 @@ class _Contents:
             cluster_id=head.cluster_id,
             cluster_version=head.cluster_version,
             files=tuple(self._files),
-            start_version=start_of(head),
+            start_version=backup_start_ts(head),
             end_version=head.end_version,
             is_raw_kv=head.is_raw_kv,
             raw_ranges=tuple(self._raw_ranges),

@@ -16,7 +16,7 @@ _MAX_ENTRY_BYTES = 1 << 20
 _Message = TypeVar("_Message", bound=Message)
 
 
-def fields_of(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
+def iter_fields(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
     """Yield a message's fields up to the offset `end`; raise CorruptionError if it is invalid."""
     walk = wire.fields(stream, end)
     while True:

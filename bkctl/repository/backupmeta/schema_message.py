@@ -12,7 +12,7 @@ from msgspec import Struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.repository.backupmeta.proto_fields import fields_of, take_entry
+from bkctl.repository.backupmeta.proto_fields import iter_fields, take_entry
 from bkctl.storage.base import check_name
 
 _MAX_SCHEMA_BYTES = 64 << 20
@@ -41,7 +41,7 @@ def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
     kept = bytearray()
     has_table = False
     statistics: list[StatsObject] = []
-    for field in fields_of(stream, end, where):
+    for field in iter_fields(stream, end, where):
         if field.number == _STATS:
             continue
         if field.number == _STATS_INDEX and field.is_bytes:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.repository.backupmeta.proto_fields import fields_of, parsed, take_entry
+from bkctl.repository.backupmeta.proto_fields import iter_fields, parsed, take_entry
 from bkctl.repository.backupmeta.schema_message import SchemaEntry, read_entry
 from bkctl.storage.base import check_name
 from bkctl.storage.stored import StoredObject
@@ -89,7 +89,7 @@ class _Walk:
         stream = stored.whole()
         head = bytearray()
         indexes: list[tuple[int, int, int]] = []
-        for field in fields_of(stream, stored.size, self._source):
+        for field in iter_fields(stream, stored.size, self._source):
             number = field.number
             if number in _HEAD_FIELDS:
                 head += field.encoded
@@ -156,7 +156,7 @@ class _Walk:
         """Process the index node at bytes `[start, end)`, and then its children."""
         has_objects = False
         stream = stored.part(start, end)
-        for field in fields_of(stream, end, where):
+        for field in iter_fields(stream, end, where):
             number = field.number
             if field.is_bytes and number == _NODE_FILES:
                 self._file(take_entry(backup_pb2.File, stream, field, where))
@@ -176,7 +176,7 @@ class _Walk:
                 f"{self._source}: the index is nested more than {MAX_INDEX_DEPTH} levels deep"
             )
         stream = stored.part(start, end)
-        for field in fields_of(stream, end, where):
+        for field in iter_fields(stream, end, where):
             if field.is_bytes and field.number == _NODE_OBJECTS:
                 self._object(take_entry(backup_pb2.File, stream, field, where), depth)
 

@@ -125,7 +125,7 @@ class Chains:
 
         The chain may include corrupt backups. Raise UsageError if a base backup is missing.
         """
-        chain = list(self.line_of(backup))[::-1]
+        chain = list(self.ancestry(backup))[::-1]
         if backup.name in self._orphans:
             first = chain[0].facts
             wanted = first.base or f"that ends at {first.start_ts}"
@@ -140,7 +140,7 @@ class Chains:
             )
         return chain
 
-    def line_of(self, backup: BackupSummary | None) -> Iterator[BackupSummary]:
+    def ancestry(self, backup: BackupSummary | None) -> Iterator[BackupSummary]:
         """Yield `backup` and those of its base backups that exist, newest first."""
         while backup is not None:
             yield backup

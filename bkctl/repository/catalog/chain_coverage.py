@@ -19,7 +19,11 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through, told_through
+from bkctl.repository.backup_dir.recovery_point import (
+    NOT_COMPLETE,
+    RecoveryPoints,
+    infer_recovery_point,
+)
 from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backup_dir.table_scope import TableScope, keys_of_ids, read_table_scope
 from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
@@ -100,7 +104,7 @@ class ChainCoverage(Struct, frozen=True):
     usable: tuple[KeySet, ...]
     holes: tuple[Hole, ...]
     uncovered: KeySet
-    through: Through = NOT_COMPLETE
+    through: RecoveryPoints = NOT_COMPLETE
     scope: KeySet = ALL_KEYS
 
 
@@ -133,7 +137,7 @@ def link_of(
     if report is None and start_ts:
         uncovered = tuple(UncoveredKeys(keys, 0, _NO_REPORT) for keys in requested.ranges)
     if any(each.through is None for each in covered):
-        recovery_point = told_through(report, meta.end_version, is_own=_is_own(meta))
+        recovery_point = infer_recovery_point(report, meta.end_version, is_own=_is_own(meta))
         if report is not None and any(each.above for each in report.replicas):
             recovery_point = 0  # The report does not record which keys are affected.
         covered = tuple(replace(each, through=recovery_point) for each in covered)
@@ -192,7 +196,7 @@ class ChainSoFar(Struct, frozen=True):
     whole: KeySet = NO_KEYS
     known: KeySet = NO_KEYS
     all_holes: tuple[Hole, ...] = ()
-    through: Through = NOT_COMPLETE
+    through: RecoveryPoints = NOT_COMPLETE
 
     def then(self, link: ChainLink) -> ChainSoFar:
         """Return the coverage after adding the next backup."""

@@ -83,7 +83,7 @@ def parse_origin(file_name: str) -> FileOrigin | None:
     )
 
 
-def family_of_file(file: BackupFile) -> str:
+def file_column_family(file: BackupFile) -> str:
     """Return a file's column family from backupmeta, else from its name, else `default`."""
     origin = parse_origin(file.name)
     return file.cf or (origin.cf if origin else "") or "default"
@@ -101,7 +101,7 @@ def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
     """Return the totals per column family, sorted by name."""
     by_family: dict[str, Totals] = {}
     for file in files:
-        cf = family_of_file(file)
+        cf = file_column_family(file)
         by_family[cf] = by_family.get(cf, Totals()).plus(file)
     return [FamilyTotals(cf, totals) for cf, totals in sorted(by_family.items())]
 

@@ -69,7 +69,7 @@ class Catalog(Struct, frozen=True):
         """Return a catalog of one store's single-store backups and their base backups."""
         found: dict[str, BackupSummary] = {}
         for backup in self.backups:
-            line = self.chains.line_of(backup) if backup.is_of(store_id) else ()
+            line = self.chains.ancestry(backup) if backup.is_of(store_id) else ()
             found |= {each.name: each for each in line}
         return Catalog.of(self.url, found.values())
 

@@ -21,7 +21,7 @@ from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_TRUNCATION_NAME
-from bkctl.repository.backupmeta.proto_fields import fields_of
+from bkctl.repository.backupmeta.proto_fields import iter_fields
 from bkctl.storage.base import NotFoundError, Storage
 
 METADATA_FOLDER = f"{LOG_DATA_FOLDER}/backupmeta"
@@ -64,7 +64,7 @@ def read_data_files(backup_dir: BackupDir, metadata_name: str) -> Iterator[tuple
     where = f"{backup_dir.where}: {metadata_name}"
     with backup_dir.open_index(metadata_name) as stored:
         stream = stored.whole()
-        for field in fields_of(stream, stored.size, where):
+        for field in iter_fields(stream, stored.size, where):
             if field.is_bytes and field.number in _DATA_FILE_FIELDS:
                 numbers = _DATA_FILE_FIELDS[field.number]
                 yield _read_data_file(stream, field.start + field.size, *numbers, where)
@@ -74,7 +74,7 @@ def _read_data_file(
     stream: ByteStream, end: int, path_field: int, size_field: int, where: str
 ) -> tuple[str, int]:
     path, size = "", 0
-    for field in fields_of(stream, end, where):
+    for field in iter_fields(stream, end, where):
         if field.number == path_field and field.is_bytes and field.size <= _MAX_TEXT:
             path = stream.take(field.size).decode(errors="replace")
         elif field.number == size_field and not field.is_bytes:

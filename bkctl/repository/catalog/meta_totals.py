@@ -13,11 +13,11 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.table_scope import TableScope, read_table_scope
 from bkctl.repository.backupmeta.br_compat import (
+    backup_start_ts,
+    detect_layout,
     is_by_br_of_tables,
     is_own,
-    layout_of,
     least_br,
-    start_of,
 )
 from bkctl.repository.backupmeta.meta import PARTIAL_RESULT
 from bkctl.repository.backupmeta.names import META_NAME
@@ -28,7 +28,7 @@ _MAX_FAMILIES = 64
 _BUCKETS = 256
 
 
-class MetaFigures(Struct, frozen=True):
+class MetaTotals(Struct, frozen=True):
     """The totals and properties of a backup; timestamps are TSOs and sizes are bytes.
 
     `families` are the column families of the RawKV ranges, and `window` is the RawKV range if there
@@ -59,7 +59,7 @@ class MetaFigures(Struct, frozen=True):
     is_log: bool = False
 
 
-def read_figures(backup_dir: BackupDir) -> MetaFigures:
+def read_meta_totals(backup_dir: BackupDir) -> MetaTotals:
     """Read a backup's totals from its backupmeta. Raise as `BackupDir.load_meta` does."""
     sums = _Sums()
     head, sha256 = backup_dir.walk_meta(sums)
@@ -70,10 +70,10 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
     tables = None
     if by_br and not is_log:
         is_empty = bool(head.br_version) and not sums.files
-        tables = read_table_scope(backup_dir, start_of(head), is_empty_of_br=is_empty)
-    return MetaFigures(
+        tables = read_table_scope(backup_dir, backup_start_ts(head), is_empty_of_br=is_empty)
+    return MetaTotals(
         cluster_id=head.cluster_id,
-        start_version=start_of(head),
+        start_version=backup_start_ts(head),
         end_version=head.end_version,
         is_raw_kv=head.is_raw_kv,
         backup_size=head.backup_size,
@@ -82,8 +82,8 @@ def read_figures(backup_dir: BackupDir) -> MetaFigures:
         window=sums.window if sums.raw_ranges == 1 else None,
         # br backs up a cluster, even if the leaders of a few tables are all on one store.
         store_id=sums.stores.pop() if len(sums.stores) == 1 and tables is None else None,
-        layout=layout_of(head),
-        least_br=least_br(layout_of(head), has_bare_database=sums.has_bare_database),
+        layout=detect_layout(head),
+        least_br=least_br(detect_layout(head), has_bare_database=sums.has_bare_database),
         is_partial=head.backup_result == PARTIAL_RESULT,
         is_own=is_own(head.br_version),
         api_version=head.api_version,

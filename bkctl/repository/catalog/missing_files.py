@@ -19,7 +19,9 @@ from bkctl.storage.base import Storage, read_many
 _SUFFIX = ".sst"
 
 
-def find_lacking(storage: Storage, backups: Iterable[BackupSummary]) -> dict[str, BackupSummary]:
+def find_backups_with_missing_files(
+    storage: Storage, backups: Iterable[BackupSummary]
+) -> dict[str, BackupSummary]:
     """Return the backups that have missing or truncated files, by name and marked as corrupt.
 
     Raise StorageError if the storage fails.

@@ -29,7 +29,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, read_marks
-from bkctl.repository.backup_dir.recovery_point import told_through
+from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
 from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
@@ -42,7 +42,7 @@ from bkctl.repository.backupmeta.names import (
     REPORT_NAME,
 )
 from bkctl.repository.catalog.log_backup import read_log_range
-from bkctl.repository.catalog.meta_totals import MetaFigures, read_figures
+from bkctl.repository.catalog.meta_totals import MetaTotals, read_meta_totals
 from bkctl.repository.catalog.scope import BackupScope
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import Storage
@@ -265,7 +265,7 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
     """
     meta_info = storage.stat(backup_dir.object_name(META_NAME))
     state, remark = BackupState.UNFINISHED, ""
-    meta: MetaFigures | None = None
+    meta: MetaTotals | None = None
     if meta_info is not None:
         try:
             meta, state = _read_figures(backup_dir, meta_info.size), BackupState.COMPLETE
@@ -312,7 +312,7 @@ def summarize(storage: Storage, backup_dir: BackupDir) -> BackupSummary:
 
 
 def _summarize_log(
-    storage: Storage, backup_dir: BackupDir, meta: MetaFigures, created: float
+    storage: Storage, backup_dir: BackupDir, meta: MetaTotals, created: float
 ) -> BackupSummary:
     """Summarize br's log backup. Its data files are not listed: there may be millions."""
     facts = BackupFacts(mode="log", cluster_id=meta.cluster_id or None, sha256=meta.sha256)
@@ -364,10 +364,10 @@ def _parts_remark(backup_dir: BackupDir) -> str:
     return f"per-store backups: {count}, not sealed yet (run bkctl seal to finalize the backup)"
 
 
-def _read_figures(backup_dir: BackupDir, size: int) -> MetaFigures:
+def _read_figures(backup_dir: BackupDir, size: int) -> MetaTotals:
     """Read a backup's totals; large backupmeta files are read one at a time to save memory."""
     with contextlib.nullcontext() if size < _LARGE_META else _reading_large:
-        return read_figures(backup_dir)
+        return read_meta_totals(backup_dir)
 
 
 class _ClaimSettings(Struct, frozen=True):
@@ -445,7 +445,7 @@ def _count(fields: dict[str, object], name: str) -> int | None:
     return None
 
 
-def _facts_from_meta(meta: MetaFigures, report: Report | None, claim: Claim | None) -> BackupFacts:
+def _facts_from_meta(meta: MetaTotals, report: Report | None, claim: Claim | None) -> BackupFacts:
     totals = meta.totals
     claim = claim or Claim()
     window = claim.window or meta.window or _requested_range(report)
@@ -492,12 +492,12 @@ def _requested_range(report: Report | None) -> KeyRange | None:
     return KeyRange(asked[0].start_key, asked[-1].end_key)
 
 
-def _recovery_point(report: Report | None, meta: MetaFigures) -> int | None:
+def _recovery_point(report: Report | None, meta: MetaTotals) -> int | None:
     if report is None:
         return 0 if meta.is_own else None
     if report.complete_through is not None:
         return report.complete_through
-    return 0 if report.uncovered else told_through(report, meta.end_version)
+    return 0 if report.uncovered else infer_recovery_point(report, meta.end_version)
 
 
 def _facts_from_run(report: Report | None, claim: Claim | None) -> BackupFacts:

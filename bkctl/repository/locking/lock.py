@@ -47,7 +47,7 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
     )
 
 
-def of_marks() -> Lockable:
+def pins_and_tags_lock() -> Lockable:
     """Return a new lock for changing pins and tags, which conflicts only with bkctl.lock."""
     name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
@@ -80,7 +80,7 @@ def repository_lock(
     if storage.discards:
         yield lock
         return
-    Taking(storage, command, timing, notify, lock).take_within(wait)
+    LockAcquirer(storage, command, timing, notify, lock).take_within(wait)
     heartbeat_thread = _HeartbeatThread(lock)
     heartbeat_thread.start()
     try:
@@ -106,7 +106,7 @@ def _with_cancellable_sleep(timing: Timing, is_cancelled: Callable[[], bool]) ->
     return replace(timing, sleep=sleep)
 
 
-class Taking:
+class LockAcquirer:
     """Acquires a repository lock while making sure that no conflicting lock is held."""
 
     def __init__(

@@ -24,10 +24,10 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.key_set import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.sst.format.file_reader import FileReader
-from bkctl.store.datadir.snapshot_files import ViewFiles
+from bkctl.store.datadir.snapshot_files import SnapshotFiles
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import SortedRun, Tables
@@ -56,7 +56,11 @@ class ChainRecords:
         self._layers = [
             _RecordLayer(
                 backup.backup_dir,
-                {file.name: file for file in backup.meta.files if family_of_file(file) == family},
+                {
+                    file.name: file
+                    for file in backup.meta.files
+                    if file_column_family(file) == family
+                },
                 usable,
             )
             for backup, usable in zip(chain.backups, chain.coverage.usable, strict=True)
@@ -159,7 +163,7 @@ class _ChainTables(Tables):
         return [run for run in runs if run.files[0].level - 1 in self.levels]
 
 
-class _StoredFiles(ViewFiles):
+class _StoredFiles(SnapshotFiles):
     """Opens backup files by the names that `_ChainTables` assigns."""
 
     def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:

@@ -31,7 +31,7 @@ from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import (
     ChainCoverage,
 )
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.catalog.listing import (
     RootBackupDir,
     backup_folders,
@@ -128,7 +128,9 @@ class ChainReader:
 
     def _open_versions(self, layer: LoadedBackup) -> Versions:
         meta, where = layer.meta, layer.backup_dir.where
-        files = [each if each.cf else replace(each, cf=family_of_file(each)) for each in meta.files]
+        files = [
+            each if each.cf else replace(each, cf=file_column_family(each)) for each in meta.files
+        ]
         if not meta.is_raw_kv:
             return BackupSnapshot(layer.backup_dir, files, self._cipher)
         if len(families := {each.cf for each in files}) > 1:

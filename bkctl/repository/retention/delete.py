@@ -15,17 +15,17 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.repository.retention.object_lock import why_held
+from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import why_not_restorable
 from bkctl.repository.retention.prune import (
     Decision,
     DirectoryKind,
     PrunePlan,
     check_is_repository,
-    is_part_at_work,
-    kind_of,
+    classify_finished,
+    classify_unfinished,
+    is_store_backup_running,
     list_removal,
-    what_is_unfinished,
 )
 from bkctl.storage.base import Storage
 
@@ -72,7 +72,7 @@ def _check_name(catalog: Catalog, name: str) -> None:
     backup = catalog.chains.look_up(name)
     if (
         backup.state is BackupState.UNFINISHED
-        and what_is_unfinished(backup)[0] is DirectoryKind.OTHER
+        and classify_unfinished(backup)[0] is DirectoryKind.OTHER
     ):
         raise UsageError(
             f"{catalog.url}: cannot delete {name}: it is not a backup written by bkctl or br. "
@@ -116,7 +116,7 @@ def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:
     """Return the nearest backup in `names` that `backup` depends on."""
     first = chains.find_base(backup) if backup.state is BackupState.UNFINISHED else backup
     going = set(names)
-    return next(each.name for each in chains.line_of(first) if each.name in going)
+    return next(each.name for each in chains.ancestry(first) if each.name in going)
 
 
 def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterable[str]) -> str:
@@ -134,15 +134,15 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Decision:
     removal = list_removal(storage, backup.name)
     objects = removal.present
-    if held := why_held(storage, objects, now):
+    if held := deletion_blocker(storage, objects, now):
         raise UsageError(f"{storage.url}: {backup.name} is {held}; nothing was deleted")
     if backup.state is BackupState.UNFINISHED:
-        kind = what_is_unfinished(backup)[0]
-        if is_part_at_work(objects, now):
+        kind = classify_unfinished(backup)[0]
+        if is_store_backup_running(objects, now):
             raise RepositoryLockedError(
                 f"{storage.url}: cannot delete backup {backup.name}: one of its per-store backups "
                 "is running, or was a few minutes ago. Try again when that run has ended"
             )
     else:
-        kind = kind_of(backup)
+        kind = classify_finished(backup)
     return removal.decide(backup, kind, why)

@@ -10,7 +10,7 @@ from bkctl.repository.locking.owner import format_time
 from bkctl.storage.base import ObjectInfo, Storage
 
 
-def why_held(storage: Storage, objects: Collection[ObjectInfo], now: float) -> str:
+def deletion_blocker(storage: Storage, objects: Collection[ObjectInfo], now: float) -> str:
     """Return why a directory with these objects cannot be deleted at `now` (Unix seconds), or "".
 
     backupmeta is queried separately, because some services omit retention from listings. It was

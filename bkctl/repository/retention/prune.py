@@ -28,10 +28,10 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.missing_files import find_lacking
+from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.dropped_tables import DropHistory
-from bkctl.repository.retention.object_lock import why_held
+from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionPolicy, Verdict, judge
 from bkctl.storage.base import ObjectInfo, Storage
 
@@ -144,7 +144,7 @@ def plan_prune(
     held = {
         name: why
         for name, each in removals.items()
-        if (why := why_held(storage, each.present, now))
+        if (why := deletion_blocker(storage, each.present, now))
     }
     if held:
         verdicts = judged(catalog.chains, held)
@@ -174,7 +174,7 @@ def list_removal(storage: Storage, name: str) -> Removal:
     return Removal(backup_dir.list_deletable_files(), backup_dir.list_files())
 
 
-def kind_of(backup: BackupSummary) -> DirectoryKind:
+def classify_finished(backup: BackupSummary) -> DirectoryKind:
     """Classify a directory that has a backupmeta."""
     return DirectoryKind.DAMAGED if backup.state is BackupState.DAMAGED else DirectoryKind.BACKUP
 
@@ -195,7 +195,7 @@ def _judge_with_file_check(
         if not new or all(each.is_kept for each in verdicts):
             return catalog, verdicts
         counted |= {backup.name for backup in new}
-        if lacking := find_lacking(storage, new):
+        if lacking := find_backups_with_missing_files(storage, new):
             backups |= lacking
             catalog = Catalog.of(catalog.url, backups.values())
 
@@ -212,7 +212,7 @@ def check_is_repository(storage: Storage) -> None:
 def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
     backup, facts = verdict.backup, verdict.backup.facts
     if removal is not None and not verdict.is_kept:
-        return removal.decide(backup, kind_of(backup), "no rule keeps it")
+        return removal.decide(backup, classify_finished(backup), "no rule keeps it")
     warning = verdict.warning and (
         f"backup {backup.name} is kept because {verdict.warning}. If that is due to DROP TABLE and "
         "not to br's filter, add --assume-dropped"
@@ -220,7 +220,13 @@ def _decide(verdict: Verdict, removal: Removal | None) -> Decision:
     if backup.state is BackupState.ENCRYPTED:
         warning = f"backup {backup.name} cannot be pruned: it is {backup.remark}"
     return Decision(
-        backup, kind_of(backup), True, verdict.reasons, facts.files, facts.size, warning=warning
+        backup,
+        classify_finished(backup),
+        True,
+        verdict.reasons,
+        facts.files,
+        facts.size,
+        warning=warning,
     )
 
 
@@ -232,7 +238,7 @@ def _judge_unfinished(
     store_id: int | None,
 ) -> Decision:
     objects = BackupDir(storage, backup.name).list_files()
-    kind, is_kept, why = what_is_unfinished(backup)
+    kind, is_kept, why = classify_unfinished(backup)
     if kind is not DirectoryKind.OTHER and store_id is not None and not backup.is_of(store_id):
         is_kept, why = True, "backup of another store"
     elif kind is DirectoryKind.LEFTOVER:
@@ -245,14 +251,14 @@ def _judge_unfinished(
         why = "can be resumed; will be pruned when it is older" if is_kept else "was not resumed"
         if backup.claimed_by:
             why = f"started by {backup.claimed_by}; {why}"
-    if not is_kept and (held := why_held(storage, objects, now)):
+    if not is_kept and (held := deletion_blocker(storage, objects, now)):
         is_kept, why = True, held
     if not is_kept:
         return list_removal(storage, backup.name).decide(backup, kind, why)
     return Decision(backup, kind, is_kept, (why,), len(objects), sum(info.size for info in objects))
 
 
-def is_part_at_work(objects: Iterable[ObjectInfo], now: float) -> bool:
+def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
     """Return whether a per-store backup recently renewed one of the locks in `objects`."""
     return any(
         _PART_LOCK.search(info.name) and abs(now - info.modified) < _ACTIVE_PART_SECONDS
@@ -260,7 +266,7 @@ def is_part_at_work(objects: Iterable[ObjectInfo], now: float) -> bool:
     )
 
 
-def what_is_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:
+def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:
     """Classify a directory without backupmeta: return its kind, whether to keep it, and why."""
     if backup.claim is None:
         return DirectoryKind.OTHER, True, "not a backup written by bkctl or br; never pruned"
@@ -269,7 +275,9 @@ def what_is_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]
     return DirectoryKind.LEFTOVER, True, ""
 
 
-def carry_out(storage: Storage, plan: PrunePlan, check: Callable[[], None]) -> Iterator[Decision]:
+def execute_plan(
+    storage: Storage, plan: PrunePlan, check: Callable[[], None]
+) -> Iterator[Decision]:
     """Execute a prune plan, yielding each decision after its directory has been deleted.
 
     `check` is called before each deletion and raises if the run must stop. Temporary files and

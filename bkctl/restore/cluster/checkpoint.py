@@ -17,11 +17,11 @@ from pathlib import Path
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.restore.plan import RestorePlan
 
 
-class Journal:
+class RestoreCheckpoint:
     """The checkpoint file of a restore; a thread-safe context manager.
 
     The file is locked while it is open, so that two processes cannot run the same restore.
@@ -45,7 +45,7 @@ class Journal:
             )
         except OSError as e:
             raise StorageError(
-                f"{self.path}: cannot create the restore checkpoint file: {reason_of(e)}. Set "
+                f"{self.path}: cannot create the restore checkpoint file: {os_error_reason(e)}. Set "
                 "XDG_STATE_HOME to a writable directory with free space"
             ) from None
         try:
@@ -58,7 +58,7 @@ class Journal:
             ) from None
         self._done = frozenset(self._read())
 
-    def __enter__(self) -> Journal:
+    def __enter__(self) -> RestoreCheckpoint:
         return self
 
     def __exit__(self, *error: object) -> None:

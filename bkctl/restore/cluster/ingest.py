@@ -9,14 +9,14 @@ from pathlib import Path
 from msgspec import Struct
 
 from bkctl.maintain.check.file import WRITE
-from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
+from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.sst.write.add_properties import ending_with, is_extensible
-from bkctl.sst.write.range_filter import write_window
+from bkctl.sst.write.add_properties import is_extensible, tail_with_properties
+from bkctl.sst.write.range_filter import write_key_range
 from bkctl.tikv.importing import Importer, SstPart
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
@@ -73,7 +73,7 @@ class Loader(Struct, frozen=True):
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
         """Prepare an SST file for upload, adding the properties that TiKV uses for Region sizes."""
-        sizes, versions = SizeNotes(), VersionNotes()
+        sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
         has_versions = family == WRITE and not self.has_plain_keys
         first = last = b""
         for keys, values in record_columns(sst):
@@ -83,7 +83,7 @@ class Loader(Struct, frozen=True):
                 versions.add(keys, values)
         properties = sizes.properties() | (versions.properties() if has_versions else {})
         ends = self._region_key(first), self._region_key(last)
-        return SstPart(path, ending_with(sst, properties), family, *ends)
+        return SstPart(path, tail_with_properties(sst, properties), family, *ends)
 
     def _region_key(self, data_key: bytes) -> bytes:
         """Return a data key without its `z` prefix and timestamp, as used in Region boundaries."""
@@ -95,7 +95,7 @@ def _cut(
     reader: FileReader, name: str, path: Path, lower: bytes, upper: bytes
 ) -> Iterator[SstReader]:
     """Write the records in `[lower, upper)` to a temporary SST file, and yield a reader for it."""
-    write_window(reader, name, path, lower, upper)
+    write_key_range(reader, name, path, lower, upper)
     try:
         with FileReader(path) as part:
             yield SstReader(part, name)

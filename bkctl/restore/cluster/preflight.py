@@ -96,7 +96,7 @@ class Reader(Struct, frozen=True):
                     yield from pairs_at(stores, self.ts, keys.start_key, keys.end_key)
 
 
-def windows_of(plan: RestorePlan) -> tuple[KeyRange, ...]:
+def planned_key_ranges(plan: RestorePlan) -> tuple[KeyRange, ...]:
     """Return the raw user key ranges of a restore plan's files, with adjacent ranges joined."""
     return KeySet.of(planned.keys for planned in plan.files).ranges
 
@@ -162,7 +162,7 @@ def _not_empty(what: str) -> UsageError:
     )
 
 
-def borders_of(plan: RestorePlan, region_size: int) -> list[bytes]:
+def choose_split_keys(plan: RestorePlan, region_size: int) -> list[bytes]:
     """Return raw user keys at which to split Regions, about `region_size` bytes apart.
 
     The split keys are file boundaries of the oldest backup in the chain, which has most of the

@@ -35,23 +35,23 @@ from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.restore.cluster.checkpoint import Journal
+from bkctl.restore.cluster.checkpoint import RestoreCheckpoint
 from bkctl.restore.cluster.import_mode import undisturbed
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.pd_settings import SettingsReport, SettingsRestore, Status, read_settings
 from bkctl.restore.cluster.preflight import (
     Layout,
     Reader,
-    borders_of,
     check_clock,
     check_empty,
     check_layout,
-    windows_of,
+    choose_split_keys,
+    planned_key_ranges,
 )
 from bkctl.restore.cluster.table_id_guard import TableIds
-from bkctl.restore.cluster.verify import RangeDifference, ReadBack, segments_of
+from bkctl.restore.cluster.verify import RangeDifference, ReadBack, split_at_file_boundaries
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
-from bkctl.restore.sst_check_and_build import Inspection
+from bkctl.restore.sst_check_and_build import SstValidator
 from bkctl.security import Tls
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
@@ -147,7 +147,7 @@ def plan_into_cluster(request: ClusterRequest) -> ClusterResult:
             return ClusterResult(plan, findings=plan.findings)
         with PdClient(request.pd, request.tls) as pd:
             run = _ClusterRestore(request, plan, storage, pd, lambda message: None)
-            with Journal(pd.cluster_id, plan) as journal:
+            with RestoreCheckpoint(pd.cluster_id, plan) as journal:
                 run.check(journal)
                 settings = run.restore_settings(dry_run=True)
                 return replace(run.result(journal, started_at), settings=settings)
@@ -167,7 +167,7 @@ def restore_into_cluster(
     # Fork the workers before any gRPC channel or thread exists.
     with ExitStack() as stack:
         inspection = stack.enter_context(
-            Inspection(request.what.jobs if request.what.verify else 0)
+            SstValidator(request.what.jobs if request.what.verify else 0)
         )
         storage = stack.enter_context(open_storage(request.what.storage))
         plan = make_restore_plan(request.what, storage)
@@ -175,14 +175,14 @@ def restore_into_cluster(
             return ClusterResult(plan, findings=plan.findings)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
         run = _ClusterRestore(request, plan, storage, pd, warn)
-        journal = stack.enter_context(Journal(pd.cluster_id, plan))
+        journal = stack.enter_context(RestoreCheckpoint(pd.cluster_id, plan))
         run.check(journal)
         if not request.resume:
             journal.begin()
         try:
             settings = run.restore_settings(dry_run=False)
             with PrivateFolder(_TEMPORARY, request.work_dir) as folder, run.undisturbed():
-                run.make_regions()
+                run.split_and_scatter()
                 findings = run.load(folder, inspection, journal, advance)
         except BaseException:
             warn(
@@ -218,7 +218,7 @@ class _ClusterRestore:
         self._layout = Layout.of(plan, storage)
         self._stores: StoreClient = self._layout.connect(pd)
         self._table_ids = TableIds.of(plan, storage, request.what.cipher)
-        self._windows = windows_of(plan)
+        self._windows = planned_key_ranges(plan)
         self._regions = {
             region.start_key
             for keys in self._windows
@@ -228,7 +228,7 @@ class _ClusterRestore:
         }
         self._borders = [
             key
-            for key in borders_of(plan, request.region_size)
+            for key in choose_split_keys(plan, request.region_size)
             if self._stores.region_key(key) not in self._regions
         ]
         self._settings: SettingsRestore | None = None
@@ -241,7 +241,7 @@ class _ClusterRestore:
                 disables_ttl=request.disable_ttl,
             )
 
-    def check(self, journal: Journal) -> None:
+    def check(self, journal: RestoreCheckpoint) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster."""
         check_clock(self._pd, self._plan.end_ts)
         check_layout(self._pd, self._layout)
@@ -288,7 +288,7 @@ class _ClusterRestore:
             self._settings.disable_ttl(self._layout)
 
     def result(
-        self, journal: Journal, started_at: float, findings: tuple[Finding, ...] = ()
+        self, journal: RestoreCheckpoint, started_at: float, findings: tuple[Finding, ...] = ()
     ) -> ClusterResult:
         """Return the plan with its Region, split key and resumed file counts,
         and the elapsed time.
@@ -308,14 +308,14 @@ class _ClusterRestore:
         request = self._request
         return undisturbed(self._stores, request.pd, request.tls, self._windows, self._warn)
 
-    def make_regions(self) -> None:
+    def split_and_scatter(self) -> None:
         """Split Regions at the planned keys, and scatter the new Regions across the stores."""
         if self._borders:
             new_regions = split_regions(self._stores, self._borders)
             scatter_regions(self._stores, new_regions, self._warn)
 
     def load(
-        self, folder: Path, inspection: Inspection, journal: Journal, advance: Advance
+        self, folder: Path, inspection: SstValidator, journal: RestoreCheckpoint, advance: Advance
     ) -> tuple[Finding, ...]:
         """Fetch, check and ingest the files that the checkpoint does not list yet.
 
@@ -342,7 +342,7 @@ class _ClusterRestore:
         with self._pd.threads(jobs, "load") as threads:
             # The final empty batch waits for the files that are still in flight.
             for batch in (*_batches(todo, jobs * _FILES_PER_JOB), ()):
-                ready = inspection.look_through(self._fetch(batch, folder), lambda file: None)
+                ready = inspection.validate_files(self._fetch(batch, folder), lambda file: None)
                 findings = tuple(file.finding for file in ready if file.finding is not None)
                 if findings:
                     return findings
@@ -370,7 +370,7 @@ class _ClusterRestore:
         differences: list[RangeDifference] = []
         pairs = 0
         with self._pd.threads(what.jobs, "read") as threads:
-            for segments in _pieces(segments_of(self._plan.files), _SEGMENTS_AT_ONCE):
+            for segments in _pieces(split_at_file_boundaries(self._plan.files), _SEGMENTS_AT_ONCE):
                 for found, difference in threads.map(compare, segments):
                     pairs += found
                     differences += [difference] if difference is not None else []

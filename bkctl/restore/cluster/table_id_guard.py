@@ -36,7 +36,7 @@ _COUNTER_ALONE = KeyRange(_COUNTER, _COUNTER + b"\0")
 # This range has no text keys: the byte after `t` is 0x80 or higher.
 _ROWS = KeyRange(table_prefix(0), table_prefix((1 << 63) - 1))
 _COUNTED = KeySet.of([KeyRange(SCHEMAS, SCHEMAS_END), _ROWS])
-OF_TIDB = KeySet.of([KeyRange(META, META_END), _ROWS])
+TIDB_KEYS = KeySet.of([KeyRange(META, META_END), _ROWS])
 _BY_TIDB = (
     "to restore tables under new IDs into a running TiDB, use --tidb HOST:PORT (docs/undo.md)"
 )
@@ -76,7 +76,7 @@ class TableIds(Struct, frozen=True):
             for version in backup.versions(_COUNTER, _COUNTER + b"\0", ahead=False)
         )
         return cls(
-            any(_has_any(backup, wanted & OF_TIDB) for backup in backups),
+            any(_has_any(backup, wanted & TIDB_KEYS) for backup in backups),
             any(_has_any(backup, wanted & _COUNTED) for backup in backups),
             bool(counted_at) and wanted.has(_COUNTER_ALONE),
             counted_at,
@@ -100,7 +100,7 @@ class TableIds(Struct, frozen=True):
         if not self.has_any:
             return ""
         now = Reader(layout, pd, pd.tso())
-        if counter_in(now) is not None:
+        if read_next_global_id(now) is not None:
             if self._is_as_restored(pd, layout, now):
                 return ""
             return (
@@ -124,9 +124,11 @@ class TableIds(Struct, frozen=True):
 
     def _is_as_restored(self, pd: PdClient, layout: Layout, now: Reader) -> bool:
         """Return whether the cluster has the backup's schemas and TiDB has not run since."""
-        counter = counter_in(now)
+        counter = read_next_global_id(now)
         if not any(
-            counter_in(Reader(layout, pd, ts)) == counter != counter_in(Reader(layout, pd, ts - 1))
+            read_next_global_id(Reader(layout, pd, ts))
+            == counter
+            != read_next_global_id(Reader(layout, pd, ts - 1))
             for ts in self.counted_at
         ):
             return False
@@ -134,7 +136,7 @@ class TableIds(Struct, frozen=True):
         return all([*now.pairs(*keys)] == [*at_backup.pairs(*keys)] for keys in _settings(now))
 
 
-def counter_in(reader: Reader, keyspace: bytes = b"") -> bytes | None:
+def read_next_global_id(reader: Reader, keyspace: bytes = b"") -> bytes | None:
     """Return the value of TiDB's NextGlobalID counter, or None if TiDB has never run.
 
     `keyspace` is the key prefix of an API V2 keyspace, which may have its own TiDB.

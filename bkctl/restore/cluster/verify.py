@@ -49,7 +49,7 @@ class RestoredRange(Struct, frozen=True):
     files: tuple[PlannedFile, ...]
 
 
-def segments_of(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
+def split_at_file_boundaries(files: Sequence[PlannedFile]) -> Iterator[RestoredRange]:
     """Split the key space at all file boundaries, and yield each range that has files, in order."""
     starts = sorted(files, key=lambda planned: planned.keys.start_key)
     borders = sorted({key for each in files for key in (each.keys.start_key, each.keys.end_key)})

@@ -27,7 +27,7 @@ from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.small import open_regular
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.repository.catalog.summary import BackupSummary
 
 RECORD_NAME = "bkctl-restore.txt"
@@ -41,7 +41,7 @@ _HASHED = re.compile(r"CURRENT|MANIFEST-\d+")
 _PIECE = 1 << 20
 
 
-class HeldBackup(Struct, frozen=True):
+class RestoredBackup(Struct, frozen=True):
     """Identifies a backup that was restored into a directory; timestamps are TSOs.
 
     `sha256` is the hash of its backupmeta, because a different backup may later reuse the name.
@@ -56,7 +56,7 @@ class HeldBackup(Struct, frozen=True):
     sha256: Hex = b""
 
     @classmethod
-    def of(cls, backup: BackupSummary) -> HeldBackup:
+    def of(cls, backup: BackupSummary) -> RestoredBackup:
         """Return the identifying fields of a backup in a repository."""
         facts = backup.facts
         return cls(
@@ -69,7 +69,7 @@ class HeldBackup(Struct, frozen=True):
             facts.sha256,
         )
 
-    def is_of_same_data(self, other: HeldBackup) -> bool:
+    def has_same_source(self, other: RestoredBackup) -> bool:
         """Return whether `other` is a backup of the same cluster and store, in the same mode.
 
         An empty mode matches any mode, because earlier releases did not record it.
@@ -79,10 +79,10 @@ class HeldBackup(Struct, frozen=True):
         )
 
 
-class Held(Struct, frozen=True):
+class RestoredContents(Struct, frozen=True):
     """The backup chain restored into a directory, oldest first, and the restored raw key range."""
 
-    backups: tuple[HeldBackup, ...]
+    backups: tuple[RestoredBackup, ...]
     start_key: Hex
     end_key: Hex
 
@@ -130,7 +130,7 @@ class RestoredDirectory:
             try:
                 change = _first_change(self.path, self._files)
             except OSError as e:
-                change = f"{e.filename} cannot be read ({reason_of(e)})"
+                change = f"{e.filename} cannot be read ({os_error_reason(e)})"
             if change:
                 raise UsageError(
                     f"{self.path} was changed since it was restored, so it cannot be updated: "
@@ -145,7 +145,7 @@ class RestoredDirectory:
             lock = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
         except OSError as e:
             raise UsageError(
-                f"{self.path}/{_LOCK}: cannot open RocksDB's lock file: {reason_of(e)}"
+                f"{self.path}/{_LOCK}: cannot open RocksDB's lock file: {os_error_reason(e)}"
             ) from None
         try:
             fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -163,7 +163,7 @@ def is_restored(path: Path) -> bool:
     return (path / RECORD_NAME).is_file()
 
 
-def write_record(db_dir: Path, held: Held, hashes: Mapping[int, bytes]) -> None:
+def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, bytes]) -> None:
     """Write the restore record of a finished store, and sync it to disk.
 
     `hashes` maps the inode number of an SST file to its SHA-256 in backupmeta.
@@ -188,17 +188,17 @@ def write_record(db_dir: Path, held: Held, hashes: Mapping[int, bytes]) -> None:
             os.close(folder)
     except OSError as e:
         raise StorageError(
-            f"{e.filename or db_dir}: cannot write the restore record: {reason_of(e)}. Check the "
+            f"{e.filename or db_dir}: cannot write the restore record: {os_error_reason(e)}. Check the "
             "free space on that file system"
         ) from None
 
 
-def _read(path: Path) -> tuple[Held, dict[str, _HeldFile]]:
+def _read(path: Path) -> tuple[RestoredContents, dict[str, _HeldFile]]:
     try:
         with open(open_regular(path / RECORD_NAME), "rb") as record:
             head = record.readline(_MAX_HEAD)
             decode(head, _Version)
-            held = decode(head, Held)
+            held = decode(head, RestoredContents)
             files: dict[str, _HeldFile] = {}
             while line := record.readline(_MAX_LINE):
                 name, size, sha256 = line.decode("ascii").rstrip("\n").split("\t")
@@ -212,7 +212,7 @@ def _read(path: Path) -> tuple[Held, dict[str, _HeldFile]]:
         ) from None
     except OSError as e:
         raise UsageError(
-            f"{path}/{RECORD_NAME}: cannot read the restore record: {reason_of(e)}"
+            f"{path}/{RECORD_NAME}: cannot read the restore record: {os_error_reason(e)}"
         ) from None
     except ValueError:
         raise UsageError(

@@ -20,19 +20,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.maintain.check.file import Finding
-from bkctl.maintain.fetch.download import FileFetcher, How, ReadyFile
-from bkctl.maintain.fetch.local_files import FETCHED, FilesAtHand
+from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, ReadyFile
+from bkctl.maintain.fetch.local_files import FETCHED, LocalFileCache
 from bkctl.maintain.fetch.progress import Advance, FetchCounter
 from bkctl.restore.directory.manifest import write_record
 from bkctl.restore.directory.target_dir import (
     TargetDirectory,
     building,
     check_target,
-    held_by,
+    planned_contents,
     publish,
 )
 from bkctl.restore.plan import RestorePlan, RestoreRequest, make_restore_plan
-from bkctl.restore.sst_check_and_build import Workshop
+from bkctl.restore.sst_check_and_build import ValidatingStoreBuilder
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import StorageSpec, open_storage
@@ -48,7 +48,7 @@ class RestoreResult(Struct, frozen=True):
     plan: RestorePlan
     target: Path
     findings: tuple[Finding, ...]
-    counts: tuple[tuple[How, int], ...]
+    counts: tuple[tuple[FetchMethod, int], ...]
     seconds: float
 
 
@@ -78,11 +78,11 @@ def restore(
     started_at = time.monotonic()
     target = check_target(request, _local_root(request.storage))
     with (
-        Workshop(request.jobs if request.verify else 0) as workshop,
+        ValidatingStoreBuilder(request.jobs if request.verify else 0) as workshop,
         open_storage(request.storage) as storage,
     ):
         plan = _plan(request, storage, target)
-        findings, counts = plan.findings, dict.fromkeys(How, 0)
+        findings, counts = plan.findings, dict.fromkeys(FetchMethod, 0)
         if not findings and not plan.is_held:
             with building(target, notify) as folder:
                 ready = _fetch(request, plan, storage, target, folder.path, workshop, advance)
@@ -93,7 +93,7 @@ def restore(
                 findings = findings or workshop.build(ready, folder.path / "db")
                 if not findings:
                     if request.tables is None:
-                        write_record(folder.path / "db", held_by(plan, request), hashes)
+                        write_record(folder.path / "db", planned_contents(plan, request), hashes)
                     publish(folder.path / "db", target)
                     folder.close()
     seconds = round(time.monotonic() - started_at, 3)
@@ -102,7 +102,7 @@ def restore(
 
 def _plan(request: RestoreRequest, storage: Storage, target: TargetDirectory) -> RestorePlan:
     plan = make_restore_plan(request, storage)
-    is_held = not plan.findings and target.has_all_of(held_by(plan, request))
+    is_held = not plan.findings and target.is_up_to_date(planned_contents(plan, request))
     return replace(plan, is_held=is_held)
 
 
@@ -116,13 +116,13 @@ def _fetch(
     storage: Storage,
     target: TargetDirectory,
     folder: Path,
-    workshop: Workshop,
+    workshop: ValidatingStoreBuilder,
     advance: Advance,
 ) -> list[ReadyFile]:
     staging = folder / "files"
     staging.mkdir()
     older = target.older.files() if target.older is not None else {}
-    at_hand = FilesAtHand(folder / FETCHED, older)
+    at_hand = LocalFileCache(folder / FETCHED, older)
     at_hand.forget_all_but(planned.file.sha256 for planned in plan.files)
     bucket = request.rate_limit and TokenBucket(RateLimit(request.rate_limit, folder / "rate"))
     fetcher = FileFetcher(
@@ -137,7 +137,7 @@ def _fetch(
     )
     tally = FetchCounter(len(plan.files), plan.size, advance)
     try:
-        return workshop.look_through(fetcher.fetch_all(plan.files, request.jobs), tally.add)
+        return workshop.validate_files(fetcher.fetch_all(plan.files, request.jobs), tally.add)
     finally:
         if bucket:
             bucket.close()

@@ -19,8 +19,13 @@ from bkctl.maintain.fetch.local_files import FETCHED
 from bkctl.process import interrupts
 from bkctl.process.files.exchange import can_exchange, exchange
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.shortage import reason_of
-from bkctl.restore.directory.manifest import Held, HeldBackup, RestoredDirectory, is_restored
+from bkctl.process.shortage import os_error_reason
+from bkctl.restore.directory.manifest import (
+    RestoredBackup,
+    RestoredContents,
+    RestoredDirectory,
+    is_restored,
+)
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 
 _TEMPORARY = ".bkctl-tmp-"
@@ -35,7 +40,7 @@ class TargetDirectory(Struct, frozen=True):
     path: Path
     older: RestoredDirectory | None = None
 
-    def has_all_of(self, wanted: Held) -> bool:
+    def is_up_to_date(self, wanted: RestoredContents) -> bool:
         """Return whether the directory already contains exactly the wanted backup chain.
 
         Raise UsageError if it has a different key range, a later backup or another source's data.
@@ -50,7 +55,7 @@ class TargetDirectory(Struct, frozen=True):
             )
         last, asked = held.backups[-1], wanted.backups[-1]
         is_later = (last.end_ts or 0) > (asked.end_ts or 0)
-        if is_later or not last.is_of_same_data(asked):
+        if is_later or not last.has_same_source(asked):
             why = (
                 "ends later than" if is_later else "is from a different cluster, store or mode than"
             )
@@ -80,7 +85,7 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
                 )
     except OSError as e:
         raise UsageError(
-            f"{path}: cannot read the target directory: {reason_of(e)}. Check --to"
+            f"{path}: cannot read the target directory: {os_error_reason(e)}. Check --to"
         ) from None
     if os.path.ismount(path):
         raise UsageError(
@@ -95,10 +100,10 @@ def check_target(request: RestoreRequest, local_root: Path | None) -> TargetDire
     return TargetDirectory(path, older)
 
 
-def held_by(plan: RestorePlan, request: RestoreRequest) -> Held:
+def planned_contents(plan: RestorePlan, request: RestoreRequest) -> RestoredContents:
     """Return the backup chain and key range that the directory will contain after the restore."""
-    backups = tuple(HeldBackup.of(backup) for backup in plan.chain)
-    return Held(backups, request.start_key, request.end_key)
+    backups = tuple(RestoredBackup.of(backup) for backup in plan.chain)
+    return RestoredContents(backups, request.start_key, request.end_key)
 
 
 @contextmanager
@@ -161,7 +166,7 @@ def publish(db_dir: Path, target: TargetDirectory) -> None:
                 "restore; nothing was restored"
             ) from None
         raise StorageError(
-            f"{path}: cannot create the target directory: {reason_of(e)}. Check --to"
+            f"{path}: cannot create the target directory: {os_error_reason(e)}. Check --to"
         ) from None
 
 
@@ -171,7 +176,7 @@ def _making(place: Path) -> Iterator[None]:
         yield
     except OSError as e:
         raise UsageError(
-            f"{e.filename or place}: cannot create the directory: {reason_of(e)}. Check --to"
+            f"{e.filename or place}: cannot create the directory: {os_error_reason(e)}. Check --to"
         ) from None
 
 

@@ -21,20 +21,20 @@ from itertools import islice
 
 from msgspec import Struct
 
-from bkctl.backup.dispatch.resolve_locks import LivingCluster
+from bkctl.backup.dispatch.resolve_locks import OnlineCluster
 from bkctl.backup.incremental.service_safe_point import GcHold
 from bkctl.errors import ClusterError, UsageError
-from bkctl.maintain.fetch.progress import Advance, Passage
+from bkctl.maintain.fetch.progress import Advance, ScanProgress
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import NO_KEYS, KeyRange, KeySet
-from bkctl.repository.catalog.file_stats import family_of_file
+from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import Answer, ChainReader, open_chain
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.preflight import Layout, Reader, check_layout
 from bkctl.restore.cluster.run import ClusterRequest, loader_for
-from bkctl.restore.overwrite.schema_match import OverwriteScope, scope_of
+from bkctl.restore.overwrite.schema_match import OverwriteScope, find_overwrite_scope
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
@@ -95,7 +95,7 @@ def put_back(
         for warning in chain.all_warnings:
             warn(warning)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
-        hold = stack.enter_context(GcHold(LivingCluster(request.pd, request.tls), 0, warn))
+        hold = stack.enter_context(GcHold(OnlineCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
             warn(
                 f"the backup was taken from cluster {chain.newest[1].cluster_id}, but is "
@@ -147,7 +147,7 @@ class _OverwriteRun:
     ) -> None:
         self._request, self._chain, self._pd, self._warn = request, chain, pd, warn
         what, meta = request.what, chain.newest[1]
-        families = {family_of_file(file) for file in meta.files} if meta.is_raw_kv else set()
+        families = {file_column_family(file) for file in meta.files} if meta.is_raw_kv else set()
         family = min(families, default="default")
         self._layout = Layout(meta.api_version, meta.is_raw_kv, family)
         check_layout(pd, self._layout)
@@ -155,7 +155,7 @@ class _OverwriteRun:
         window = KeyRange(what.start_key, what.end_key)
         asked = KeySet.of([window])
         if not meta.is_raw_kv:
-            self._scope = scope_of(chain, self._reader(self.ts), window, what.tables)
+            self._scope = find_overwrite_scope(chain, self._reader(self.ts), window, what.tables)
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
@@ -165,12 +165,12 @@ class _OverwriteRun:
         self.uncovered = asked - chain.coverage.whole if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
         self.counts = Counts()
-        self._passage = Passage(chain.files, self._scope.keys, advance)
+        self._passage = ScanProgress(chain.files, self._scope.keys, advance)
 
     def count(self) -> int:
         """Count the differences without writing; return 0, as there is no commit timestamp."""
         for part in self._parts():
-            part.free_of_locks(self.ts)
+            part.wait_for_locks(self.ts)
             for _change in part.changes(self.ts, self.counts):
                 pass
         return 0
@@ -192,7 +192,7 @@ class _OverwriteRun:
 
     def _write(self, part: _Part) -> int:
         counts, commit_ts = Counts(), 0
-        part.free_of_locks(self.ts)
+        part.wait_for_locks(self.ts)
         changes = part.changes(self.ts, counts)
         if self._layout.is_raw:
             with self._warn_if_interrupted():
@@ -215,7 +215,7 @@ class _OverwriteRun:
         tables concurrently.
         """
         ts, left = self._pd.tso(), Counts()
-        part.free_of_locks(ts)
+        part.wait_for_locks(ts)
         for _change in part.changes(ts, left):
             pass
         self._scope.check(self._reader(ts))
@@ -257,7 +257,7 @@ class _OverwriteRun:
     def _load(self, part: _Part, changes: Iterator[Change]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
         request, jobs = self._request, self._request.what.jobs
-        lock = part.lock_in_the_way()
+        lock = part.find_live_lock()
         if lock is not None:
             raise UsageError(
                 f"key {lock.key.hex().upper()} is locked since {lock.start_ts} ({lock.why}), and "
@@ -295,7 +295,7 @@ class _Part(Struct, frozen=True):
     pd: PdClient
     stores: StoreClient
     keys: KeySet
-    passage: Passage
+    passage: ScanProgress
 
     def changes(self, ts: int, counts: Counts) -> Iterator[tuple[bytes, Answer | None]]:
         """Yield the keys that differ between the backup and the cluster as of `ts`.
@@ -330,13 +330,13 @@ class _Part(Struct, frozen=True):
                 batch, size = [], 0
         write_raw(self.stores, family, batch)
 
-    def free_of_locks(self, ts: int) -> None:
+    def wait_for_locks(self, ts: int) -> None:
         """Wait until no transaction lock blocks a read at `ts`; raise ClusterError on timeout."""
         deadline = self.pd.deadline(_LOCKS_SECONDS)
-        while not self.layout.is_raw and (lock := self.lock_in_the_way(ts)) is not None:
+        while not self.layout.is_raw and (lock := self.find_live_lock(ts)) is not None:
             deadline.wait(RetryCause.BUSY, str(lock))
 
-    def lock_in_the_way(self, ts: int = MAX_TS) -> OpenLock | None:
+    def find_live_lock(self, ts: int = MAX_TS) -> OpenLock | None:
         """Resolve the locks up to `ts`, and return the first whose transaction is still running."""
         resolver = LockResolver(self.stores)
         found = (resolver.resolve(keys.start_key, keys.end_key, ts) for keys in self.keys.ranges)

@@ -16,7 +16,7 @@ from bkctl.errors import ClusterError, UsageError
 from bkctl.repository.backupmeta.key_set import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
-from bkctl.restore.cluster.table_id_guard import OF_TIDB, counter_in
+from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.table_filter import TableFilter
@@ -54,7 +54,7 @@ class OverwriteScope(Struct, frozen=True):
                 )
 
 
-def scope_of(
+def find_overwrite_scope(
     chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
 ) -> OverwriteScope:
     """Return the keys and tables within `window` that can be reset from the backup chain.
@@ -64,14 +64,14 @@ def scope_of(
     asked = KeySet.of([window])
     covered = chain.coverage.whole
     _check_keyspaces(now, asked)
-    if counter_in(now) is None:
-        if wanted is not None or (asked & OF_TIDB and _is_of_tidb(chain)):
+    if read_next_global_id(now) is None:
+        if wanted is not None or (asked & TIDB_KEYS and _is_of_tidb(chain)):
             raise UsageError(
                 "cannot restore TiDB tables with --as-new: the cluster has no TiDB. Omit "
                 "--as-new to restore the tables together with their schemas"
             )
         return OverwriteScope(asked & covered)
-    others = KeySet(()) if wanted is not None else (asked & covered) - OF_TIDB
+    others = KeySet(()) if wanted is not None else (asked & covered) - TIDB_KEYS
     # Skip tables that the backup excluded on purpose, but not tables in which it has gaps.
     known = covered | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
     backup_tables = [
@@ -154,7 +154,7 @@ def _check_keyspaces(now: Reader, asked: KeySet) -> None:
         start = keys.start_key
         while first := next(now.pairs(start, keys.end_key), None):
             keyspace = first[0][:_KEYSPACE_SIZE]
-            if counter_in(now, keyspace) is not None:
+            if read_next_global_id(now, keyspace) is not None:
                 number = int.from_bytes(keyspace[1:], "big")
                 raise UsageError(
                     f"keyspace {number} has a TiDB of its own, and --as-new cannot check the "

@@ -72,7 +72,7 @@ class NewTables:
         """Return the name of a table or sequence while the restore runs."""
         return self._temporary[chosen.new_name] if chosen.has_rows else chosen.new_name
 
-    def check_rights(self) -> None:
+    def check_privileges(self) -> None:
         """Raise UsageError if the TiDB user is not allowed to run ADMIN CHECK TABLE."""
         try:
             self._sql.rows("ADMIN SHOW DDL")

@@ -17,22 +17,22 @@ from bkctl.restore.tidb.rewrite_worker import (
     Slice,
     SliceFailed,
     SliceMade,
-    make_slice,
+    rewrite_slice,
 )
 
 _POLL_SECONDS = 0.2
 
 
-class Movers:
+class RewritePool:
     """A context manager for the worker processes that rewrite tables under their new IDs."""
 
     def __init__(self, jobs: int) -> None:
         """Start the workers immediately, because forking is safe only before threads exist."""
-        self._pool = WorkerPool(make_slice, preload=PRELOAD)
+        self._pool = WorkerPool(rewrite_slice, preload=PRELOAD)
         self._jobs = jobs
         self._pool.start_ahead(jobs)
 
-    def __enter__(self) -> Movers:
+    def __enter__(self) -> RewritePool:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process import heartbeat
-from bkctl.process.shortage import what_failed
+from bkctl.process.shortage import describe_failure
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.storage.url import OpenedStorage, StorageSpec
@@ -90,7 +90,7 @@ class _OpenedChain:
 _opened = _OpenedChain()
 
 
-def make_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
+def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
     """Run a Slice job: emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
     heartbeat.note(f"table {job.old.name.text}")
     counts = [0, 0]
@@ -102,7 +102,7 @@ def make_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bo
             emit(PieceMade(files))
         emit(SliceMade(counts[0] if part.has_rows else 0, counts[1]))
     except (BkctlError, OSError, MemoryError) as e:
-        what = str(e) if isinstance(e, BkctlError) else what_failed(e)
+        what = str(e) if isinstance(e, BkctlError) else describe_failure(e)
         emit(SliceFailed(what, isinstance(e, CorruptionError)))
 
 

@@ -27,12 +27,12 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.preflight import Layout, Reader, borders_of, check_layout
+from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, choose_split_keys
 from bkctl.restore.cluster.run import ClusterRequest, loader_for
 from bkctl.restore.plan import RestorePlan, make_restore_plan
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
-from bkctl.restore.tidb.rewrite_pool import Movers
+from bkctl.restore.tidb.rewrite_pool import RewritePool
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceMade
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.restore.tidb.table_sizes import KnownSizes, TableSize
@@ -131,7 +131,7 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
     started_at = time.monotonic()
     # Fork the workers before any connection or thread exists.
     with ExitStack() as stack:
-        movers = stack.enter_context(Movers(request.into.what.jobs))
+        movers = stack.enter_context(RewritePool(request.into.what.jobs))
         storage = stack.enter_context(open_storage(request.into.what.storage))
         plan = make_restore_plan(request.into.what, storage)
         if plan.findings:
@@ -190,7 +190,7 @@ class _TableRestore:
         self._check_any_remains()
         self._check_covered()
         self._check_collations()
-        self._tables.check_rights()
+        self._tables.check_privileges()
         self._tables.check_absent()
 
     def _check_any_remains(self) -> None:
@@ -240,7 +240,7 @@ class _TableRestore:
             if (size := known.of(_physical_ids(each.table))) is not None:
                 self._sizes[each.new_name] = size
 
-    def restore(self, movers: Movers) -> None:
+    def restore(self, movers: RewritePool) -> None:
         """Create the tables, load them, and rename those that pass TiDB's checks."""
         is_done = False
         try:
@@ -307,7 +307,7 @@ class _TableRestore:
                     f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
                     "refer to the same cluster"
                 )
-            yield each, read_model(schemas.as_br_has_it(info), each.shown)
+            yield each, read_model(schemas.table_info_with_counters(info), each.shown)
 
     def _find_obstacle(self, each: ChosenTable, created: Table) -> str:
         """Return why `created` cannot take the place of the backup's table, or an empty string."""
@@ -339,13 +339,13 @@ class _TableRestore:
             if low := list(find_low_counters(wanted.get(each.new_name, found), found)):
                 self._problems.setdefault(each.new_name, "; ".join(low))
 
-    def _load(self, parts: Sequence[_Moving], movers: Movers) -> None:
+    def _load(self, parts: Sequence[_Moving], movers: RewritePool) -> None:
         into = self._request.into
         self._sizes = {each.new_name: TableSize(0, 0) for each in self._tables.with_rows}
         if not parts:
             return
         window = KeyRange(parts[0].part.new.prefix, parts[-1].part.new.end)
-        borders = borders_of(self._plan, into.region_size)
+        borders = choose_split_keys(self._plan, into.region_size)
         with (
             PrivateFolder(_TEMPORARY, into.work_dir) as folder,
             undisturbed(self._stores, into.pd, into.tls, (window,), self._warn),

@@ -70,7 +70,10 @@ def choose_tables(
     schemas.read_counters()
     read_document: Callable[[TableInfo], Document]
     if schemas.databases:
-        tables, read_document = schemas.all_tables(keep_unreadable=True), schemas.as_br_has_it
+        tables, read_document = (
+            schemas.all_tables(keep_unreadable=True),
+            schemas.table_info_with_counters,
+        )
     else:  # Backups taken by br have the counters in their schemas.
         tables, read_document = tables_at_end(schemas, newest), lambda table: table.document
     found = [table for table in tables if table.matches(wanted)]

@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.sst.check.validation import sound_index
+from bkctl.sst.check.validation import validated_index
 from bkctl.sst.format.blocks import TRAILER_SIZE
 from bkctl.sst.format.checksums import context_modifier, stored_checksum
 from bkctl.sst.format.file_reader import SstSource
@@ -71,7 +71,7 @@ def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlo
     filters = list[BlockHandle]()
     lost = list[LostBlock]()
     before, group = smallest_key, list[IndexEntry]()
-    for entry in sound_index(sst, filters):
+    for entry in validated_index(sst, filters):
         group.append(entry)
         if len(group) == _BLOCKS_AT_A_TIME:
             lost += _lost_in(sst, group, before)

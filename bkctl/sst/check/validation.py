@@ -64,7 +64,7 @@ EntriesCallback = Callable[[int, list[bytes], list[bytes]], None]
 """Receives a data block's (offset, user keys, values); raises CorruptionError if they are bad."""
 
 
-def check_sound(
+def validate_sst(
     reader: SstSource, name: str, advance: Callable[[int], None] = lambda size: None
 ) -> None:
     """Validate an entire SST file; raise CorruptionError with the offset of the first problem.
@@ -83,11 +83,11 @@ def check_ends(reader: SstSource, name: str) -> None:
 
 def check_outline(reader: SstSource, name: str) -> None:
     """Validate the metadata and index of any SST file, without reading its data blocks."""
-    for _ in sound_index(SstReader(reader, name, ingested=True)):
+    for _ in validated_index(SstReader(reader, name, ingested=True)):
         pass
 
 
-def sound_index(
+def validated_index(
     sst: SstReader, damaged_filters: list[BlockHandle] | None = None
 ) -> Iterator[IndexEntry]:
     """Validate an SST file's metadata and yield its index entries; raise CorruptionError if bad.

@@ -28,7 +28,7 @@ import zstandard
 from bkctl.codec.stored_blocks import StoredBlock
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.process.shortage import starved
+from bkctl.process.shortage import shortage_from_error
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE
 
 NONE = 0
@@ -114,7 +114,7 @@ class Decompressor:
                 )
             plain = self._run(codec, body, limit if size is None else size)
         except _FAILURES as e:
-            if starved(e):
+            if shortage_from_error(e):
                 raise MemoryError from None  # the block itself may be valid
             raise CorruptionError(f"{name} cannot decompress the block: {_one_line(e)}") from None
         if size is not None and len(plain) != size:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Protocol
 
 from bkctl.errors import CorruptionError, StorageError
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 
 class SstSource(Protocol):
@@ -32,7 +32,7 @@ class FileReader:
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as e:
-            raise StorageError(f"{path}: cannot be opened: {reason_of(e)}") from None
+            raise StorageError(f"{path}: cannot be opened: {os_error_reason(e)}") from None
         self._open = True
         self._size = os.fstat(self._fd).st_size
 
@@ -51,7 +51,7 @@ class FileReader:
                     break
                 data += more
         except OSError as e:
-            raise StorageError(f"{self._path}: cannot be read: {reason_of(e)}") from None
+            raise StorageError(f"{self._path}: cannot be read: {os_error_reason(e)}") from None
         return data
 
     def fileno(self) -> int:

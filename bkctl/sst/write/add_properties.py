@@ -33,7 +33,7 @@ def is_extensible(sst: SstReader) -> bool:
     return sst.footer.format_version in _EXTENSIBLE
 
 
-def ending_with(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
+def tail_with_properties(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
     """Return a new file ending that adds the properties `noted`; raise
     CorruptionError if corrupt.
     """

@@ -35,7 +35,7 @@ Whole = tuple[int, int, bytes, StoredBlock]
 """A reusable block: its record range `[first, stop)` across all batches, last key, and bytes."""
 
 
-def whole_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
+def find_reusable_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
     """Return the complete source blocks compressed with `codec`, and where an incomplete one
     starts.
 

@@ -23,7 +23,7 @@ _CODECS = {
 }
 
 
-def write_window(
+def write_key_range(
     reader: SstSource,
     name: str,
     path: Path,

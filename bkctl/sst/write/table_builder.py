@@ -30,7 +30,7 @@ from bkctl.sst.format.compressors import compressor
 from bkctl.sst.format.footer import BLOCK_TRAILER_SIZE, BlockHandle, encode_footer, encode_handle
 from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
-from bkctl.sst.write.block_reuse import BlockRows, from_row, whole_blocks
+from bkctl.sst.write.block_reuse import BlockRows, find_reusable_blocks, from_row
 
 FORMAT_VERSION = 5
 BLOCK_SIZE = 32 << 10  # as TiKV's own
@@ -132,7 +132,7 @@ class TableBuilder:
         pieces = self._pending
         if not pieces:
             return
-        reusable, stop = whole_blocks(pieces, self._reused_codec)
+        reusable, stop = find_reusable_blocks(pieces, self._reused_codec)
         self._pending, self._pending_bytes = [], 0
         if is_last:
             stop = sum(map(len, pieces))

@@ -21,7 +21,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process import heartbeat
 from bkctl.process.files.access import FILE_MODE
-from bkctl.process.shortage import advice_on, reason_of
+from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.process.threads import Threads
 from bkctl.sst.write.table_builder import Piece, TableBuilder
 
@@ -201,5 +201,5 @@ class SstWriter:
 
     def _error(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self.path}: cannot write the SST file: {reason_of(error)}{advice_on(error)}"
+            f"{self.path}: cannot write the SST file: {os_error_reason(error)}{write_error_advice(error)}"
         )

@@ -226,7 +226,7 @@ class AzureStorage(CloudStorage):
         assert self._retention is not None
         blob = self._client.get_blob_client(self._key(name))
         with self.reporting(name, "cannot be protected from deletion"):
-            blob.set_immutability_policy(policy_of(self._retention, until))
+            blob.set_immutability_policy(immutability_policy(self._retention, until))
 
     def _put(
         self,
@@ -243,7 +243,7 @@ class AzureStorage(CloudStorage):
         if version is not None:
             condition |= {"etag": version, "match_condition": MatchConditions.IfNotModified}
         if until is not None and self._retention is not None:
-            condition["immutability_policy"] = policy_of(self._retention, until)
+            condition["immutability_policy"] = immutability_policy(self._retention, until)
         with self.reporting(name, "cannot be written"):
             try:
                 blob.upload_blob(
@@ -480,7 +480,7 @@ def check_container(url: str, client: ContainerClient, retention: Retention | No
     return bool(found.immutable_storage_with_versioning_enabled)
 
 
-def policy_of(retention: Retention, until: datetime) -> ImmutabilityPolicy:
+def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPolicy:
     """Return the immutability policy that protects an object until `until`."""
     mode = "locked" if retention.mode == COMPLIANCE else "unlocked"
     return ImmutabilityPolicy(expiry_time=until, policy_mode=mode)

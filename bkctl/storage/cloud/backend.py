@@ -18,7 +18,7 @@ from typing import BinaryIO, ClassVar, Protocol
 from msgspec import Struct
 
 from bkctl.errors import StorageError
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import (
     NotFoundError,
     ObjectInfo,
@@ -291,7 +291,7 @@ class CloudStorage(Storage):
         return self._part(name, file, 0, size).crc32c()
 
     def _local_failure(self, name: str, path: Path, error: OSError) -> StorageError:
-        what = f"{path} cannot be read or removed ({reason_of(error)})"
+        what = f"{path} cannot be read or removed ({os_error_reason(error)})"
         return failure(self.url, name, what, "check the temporary directory")
 
     def delete(self, name: str) -> None:

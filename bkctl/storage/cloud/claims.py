@@ -44,7 +44,7 @@ class ClaimObjects(Protocol):
 
 
 @contextmanager
-def alone_with(
+def exclusive_claim(
     marks: ClaimObjects, name: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[Callable[[], None]]:
     """Exclude other writers that claim `name` for the duration of the `with` block.

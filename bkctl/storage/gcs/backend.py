@@ -170,7 +170,7 @@ class GcsStorage(CloudStorage):
                     return None  # an empty object has no byte range to read
                 if not answer.ok:
                     raise from_http_response(answer)  # type: ignore[no-untyped-call]
-                stored = part_of(answer.headers)
+                stored = parse_object_headers(answer.headers)
                 if stored is None or (answer.status_code != 206 and stored.size > length):
                     return None
                 data = answer.raw.read(length + 1, decode_content=False)
@@ -235,7 +235,7 @@ class GcsStorage(CloudStorage):
         if exclusive and until is None and stored.kept_until > stored.modified:
             # Few credentials may read the bucket's policy in advance, so detect it here: this
             # object was meant to be a repository lock, but cannot be deleted.
-            raise no_lock(self.url)
+            raise retention_blocks_lock_error(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
         """Save files without looking up their generations, because the names
@@ -423,7 +423,7 @@ def _message(error: GoogleAPICallError) -> str:
 # Last-Modified      Sat, 19 Dec 2026 17:43:46 GMT
 
 
-def part_of(headers: Mapping[str, str]) -> Stored | None:
+def parse_object_headers(headers: Mapping[str, str]) -> Stored | None:
     """Read an object's size, generation, modification time and CRC-32C from response headers.
 
     Returns None if the size or generation is missing or malformed. Raises ValueError if another
@@ -470,13 +470,13 @@ def check_bucket(url: str, bucket: Any, timeout: tuple[float, float]) -> None:
             url, "", what, "allow storage.buckets.get, or remove the option retain"
         ) from e
     if bucket.retention_period or bucket.default_event_based_hold:
-        raise no_lock(url)
+        raise retention_blocks_lock_error(url)
     if bucket.object_retention_mode != "Enabled":
         what = "the bucket does not have object retention enabled, which the option retain needs"
         raise failure(url, "", what, "enable object retention, or remove the option retain")
 
 
-def no_lock(url: str) -> StorageError:
+def retention_blocks_lock_error(url: str) -> StorageError:
     """Build the error for a bucket whose retention policy prevents repository locks."""
     what = (
         "the repository lock cannot be renewed or released under the bucket's own retention "

@@ -25,7 +25,7 @@ from google.auth.exceptions import GoogleAuthError, TransportError
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 from bkctl.storage.base import TransientError, failure
 from bkctl.storage.cloud.backend import Stored, UploadLostError
 from bkctl.storage.cloud.failures import status_failure
@@ -121,7 +121,7 @@ class SessionUpload:
             try:
                 data = os.pread(file.fileno(), length, self._offset)
             except OSError as e:
-                what = f"{_WHAT} ({file.name} cannot be read: {reason_of(e)})"
+                what = f"{_WHAT} ({file.name} cannot be read: {os_error_reason(e)})"
                 check = "check the temporary directory"
                 raise failure(self._owner.url, self._name, what, check) from e
             if not data:

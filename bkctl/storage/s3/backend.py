@@ -29,24 +29,30 @@ from bkctl.storage.base import (
     not_found,
 )
 from bkctl.storage.cloud.backend import DELETED_TOGETHER, CloudStorage, ListingPage, Stored, Upload
-from bkctl.storage.cloud.claims import alone_with
+from bkctl.storage.cloud.claims import exclusive_claim
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.retention import COMPLIANCE
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.checks import (
     CRC32C_METADATA,
+    download_matches_checksum,
     encode,
     encoded_crc32c,
     has_md5,
-    is_content,
-    is_stored,
-    part_of,
+    parse_get_response,
+    upload_matches_checksum,
     whole_crc32c,
 )
 from bkctl.storage.s3.checksums import SentChecksums
 from bkctl.storage.s3.client import is_amazon, open_client
-from bkctl.storage.s3.failures import LACKING, ExpiredTokenError, is_lacking, reporting, status_of
+from bkctl.storage.s3.failures import (
+    UNSUPPORTED_STATUSES,
+    ExpiredTokenError,
+    is_not_implemented,
+    reporting,
+    status_of,
+)
 from bkctl.storage.s3.object_lock import check_bucket, kept_until
 from bkctl.storage.s3.upload import MIN_PART_SIZE, MultipartUpload
 from bkctl.storage.url import StorageSpec
@@ -194,7 +200,7 @@ class S3Storage(CloudStorage):
         found, data = self._fetch(name, Range=part, IfMatch=stored.version)
         if len(data) != length:
             raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
-        if length == stored.size and not is_content(data, stored, found):
+        if length == stored.size and not download_matches_checksum(data, stored, found):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
 
@@ -202,14 +208,14 @@ class S3Storage(CloudStorage):
         del size  # the service supports ranges relative to the end
         found, data = self._fetch(name, Range=f"bytes=-{length}")
         with self.reporting(name, "cannot be read"):
-            stored = part_of(found)
+            stored = parse_get_response(found)
         if stored is None or len(data) != min(length, stored.size):
             return None
         if len(data) < stored.size:
             return stored, data
         if stored.crc32c is None and not has_md5(found):
             return None  # a HEAD request may return a checksum
-        if not is_content(data, stored, found):
+        if not download_matches_checksum(data, stored, found):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return stored, data
 
@@ -250,7 +256,7 @@ class S3Storage(CloudStorage):
                 for _ in range(2):
                     self.sums.send(b"", self.client.put_object, **place, IfNoneMatch="*")
             except ClientError as e:
-                if status_of(e) != 412 and not is_lacking(e):
+                if status_of(e) != 412 and not is_not_implemented(e):
                     raise
                 return status_of(e) == 412
             finally:
@@ -291,7 +297,7 @@ class S3Storage(CloudStorage):
                 return
             except _NoConditionsError:
                 self._has_conditions = False
-        with alone_with(self, name) as check:
+        with exclusive_claim(self, name) as check:
             self._check_version(name, version)
             check()
             self._put_body(name, data, settings)
@@ -324,10 +330,10 @@ class S3Storage(CloudStorage):
                     raise already_exists(self.url, name) from None
                 if "IfMatch" in settings and status_of(e) in (404, 412):
                     raise changed(self.url, name) from None
-                if {"IfMatch", "IfNoneMatch"} & settings.keys() and is_lacking(e):
+                if {"IfMatch", "IfNoneMatch"} & settings.keys() and is_not_implemented(e):
                     raise _NoConditionsError from None
                 raise
-        if not is_stored(data, crc, answer):
+        if not upload_matches_checksum(data, crc, answer):
             # The service stored corrupt data without verifying it. No object is better than that.
             self._delete(name)
             raise damaged(
@@ -388,14 +394,14 @@ class S3Storage(CloudStorage):
             try:
                 answer = self.client.delete_objects(Bucket=self._bucket, Delete=objects)
             except ClientError as e:
-                if status_of(e) not in LACKING:
+                if status_of(e) not in UNSUPPORTED_STATUSES:
                     raise
                 return None
             return [keys[error["Key"]] for error in answer.get("Errors", ())]
 
     def _delete_version(self, name: str, version: str) -> None:
         if not self._has_conditions:
-            with alone_with(self, name) as check:
+            with exclusive_claim(self, name) as check:
                 self._check_version(name, version)
                 check()
                 self._delete(name)
@@ -405,7 +411,7 @@ class S3Storage(CloudStorage):
             try:
                 self.client.delete_object(Bucket=self._bucket, Key=key, IfMatch=version)
             except ClientError as e:
-                if is_lacking(e):
+                if is_not_implemented(e):
                     # Conditional deletion is newer than the other conditions, so some services
                     # reject it.
                     self._delete(name)

@@ -38,7 +38,7 @@ def encode(crc: int) -> str:
     return base64.b64encode(crc.to_bytes(4, "big")).decode()
 
 
-def is_stored(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
+def upload_matches_checksum(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
     """Return whether an upload response's checksum matches `data`; true if it has none."""
     echoed = answer.get("ChecksumCRC32C")
     if echoed is not None:
@@ -46,7 +46,7 @@ def is_stored(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
     return _fits_md5(data, answer)
 
 
-def is_content(data: bytes, stored: Stored, answer: Mapping[str, Any]) -> bool:
+def download_matches_checksum(data: bytes, stored: Stored, answer: Mapping[str, Any]) -> bool:
     """Return whether downloaded `data` matches the object's checksum; true if it has none."""
     if stored.crc32c is not None:
         return stored.crc32c == crc32c(data)
@@ -68,7 +68,7 @@ def has_md5(answer: Mapping[str, Any]) -> bool:
     return re.fullmatch(r"[0-9a-f]{32}", etag) is not None
 
 
-def part_of(found: Mapping[str, Any]) -> Stored | None:
+def parse_get_response(found: Mapping[str, Any]) -> Stored | None:
     """Return an object's metadata from a GetObject response, or None if the size is missing."""
     default_range = f"bytes -/{found.get('ContentLength', '')}"
     size = re.fullmatch(r"bytes [0-9-]+/([0-9]+)", str(found.get("ContentRange", default_range)))

@@ -33,7 +33,7 @@ from bkctl.storage.cloud.options import (
     timeouts_option,
 )
 from bkctl.storage.s3.checks import encoded_md5
-from bkctl.storage.s3.failures import late_credentials, reporting
+from bkctl.storage.s3.failures import credentials_unavailable_error, reporting
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def open_client(spec: StorageSpec) -> S3Client:
         check = "check the option profile and ~/.aws/config"
         raise failure(spec.display, "", "the AWS profile does not exist", check) from e
     except CredentialRetrievalError as e:
-        raise late_credentials(spec.display, "", "the storage cannot be opened") from e
+        raise credentials_unavailable_error(spec.display, "", "the storage cannot be opened") from e
     except (BotoCoreError, ValueError) as e:
         # The exception's text may quote keys.
         what = f"the storage cannot be opened ({type(e).__name__})"

@@ -41,7 +41,7 @@ _TRANSIENT_CODES = frozenset(
         "XAmzContentSHA256Mismatch",
     }
 )
-LACKING = frozenset({400, 405, 501})
+UNSUPPORTED_STATUSES = frozenset({400, 405, 501})
 """The HTTP statuses with which services reject a request that they do not support."""
 
 _EXPIRED = ("ExpiredToken", "ExpiredTokenException", "TokenRefreshRequired")
@@ -88,7 +88,7 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
         )
         raise failure(url, name, f"{what} (there are no credentials)", check) from e
     except CredentialRetrievalError as e:
-        raise late_credentials(url, name, what) from e
+        raise credentials_unavailable_error(url, name, what) from e
     except (TokenRetrievalError, SSOError) as e:
         check = "log in again, or check the profile"
         raise failure(url, name, f"{what} (credentials cannot be obtained)", check) from e
@@ -126,7 +126,7 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
     return ExpiredTokenError(str(storage_error)) if code in _EXPIRED else storage_error
 
 
-def late_credentials(url: str, name: str, what: str) -> TransientError:
+def credentials_unavailable_error(url: str, name: str, what: str) -> TransientError:
     """Build a retryable error, as a machine's or container's credentials may arrive late."""
     check = "check the profile, and the role of this machine or container"
     return TransientError(
@@ -134,7 +134,7 @@ def late_credentials(url: str, name: str, what: str) -> TransientError:
     )
 
 
-def is_lacking(error: ClientError) -> bool:
+def is_not_implemented(error: ClientError) -> bool:
     """Return whether the service rejected a request as not implemented."""
     return (
         status_of(error) == 501 or error.response.get("Error", {}).get("Code") == "NotImplemented"

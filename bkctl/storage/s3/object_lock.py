@@ -16,7 +16,7 @@ from botocore.exceptions import ClientError
 
 from bkctl.storage.base import failure
 from bkctl.storage.cloud.retention import COMPLIANCE
-from bkctl.storage.s3.failures import LACKING, reporting, status_of
+from bkctl.storage.s3.failures import UNSUPPORTED_STATUSES, reporting, status_of
 
 if TYPE_CHECKING:
     from mypy_boto3_s3 import S3Client
@@ -39,7 +39,10 @@ def check_bucket(url: str, client: S3Client, bucket: str, mode: str) -> None:
                 )
                 check = "allow s3:GetBucketObjectLockConfiguration, or remove the option retain"
                 raise failure(url, "", what, check) from e
-            if code != "ObjectLockConfigurationNotFoundError" and status_of(e) not in LACKING:
+            if (
+                code != "ObjectLockConfigurationNotFoundError"
+                and status_of(e) not in UNSUPPORTED_STATUSES
+            ):
                 raise
             found = {}
     if found.get("ObjectLockEnabled") != "Enabled":

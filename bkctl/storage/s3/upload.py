@@ -22,7 +22,7 @@ from bkctl.storage.base import failure
 from bkctl.storage.cloud.backend import Stored, UploadLostError
 from bkctl.storage.cloud.failures import damaged
 from bkctl.storage.cloud.file_part import FilePart
-from bkctl.storage.s3.checks import encoded_crc32c, is_stored
+from bkctl.storage.s3.checks import encoded_crc32c, upload_matches_checksum
 from bkctl.storage.s3.checksums import SentChecksums
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class MultipartUpload:
                 if _is_unknown(e):
                     raise self._lost("the service no longer knows the upload ID") from e
                 raise
-        if not is_stored(data, crc, answer):
+        if not upload_matches_checksum(data, crc, answer):
             raise damaged(self._owner.url, self._name, "a part was corrupted during upload")
         self._parts.append(Part(answer["ETag"], crc))
         self._offset += len(data)

@@ -20,7 +20,7 @@ from rocksdict import IngestExternalFileOptions, Options, Rdict
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.access import FOLDER_MODE
-from bkctl.process.shortage import advice_on, lack_in, reason_of
+from bkctl.process.shortage import os_error_reason, shortage_in_message, write_error_advice
 
 LEVELS = 7
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
@@ -50,7 +50,7 @@ _OPTIONS_OF_FAMILY = """
 """
 
 
-class TakenFile(Struct, frozen=True):
+class IngestedFile(Struct, frozen=True):
     """An ingested SST file: its name in the store and its first and last key."""
 
     name: str
@@ -84,7 +84,7 @@ class NewStore:
             path.mkdir(FOLDER_MODE)
         except OSError as e:
             raise StorageError(
-                f"{path}: cannot create the store directory ({reason_of(e)})"
+                f"{path}: cannot create the store directory ({os_error_reason(e)})"
             ) from None
         try:
             self._db: Rdict | None = Rdict(
@@ -116,10 +116,10 @@ class NewStore:
             if handle is not db:
                 handle.close()
 
-    def files(self) -> list[TakenFile]:
+    def files(self) -> list[IngestedFile]:
         """Return the ingested files, under the names that RocksDB assigned to them."""
         return [
-            TakenFile(file["name"].lstrip("/"), file["start_key"] or b"", file["end_key"] or b"")
+            IngestedFile(file["name"].lstrip("/"), file["start_key"] or b"", file["end_key"] or b"")
             for file in self._opened().live_files()
         ]
 
@@ -138,7 +138,7 @@ class NewStore:
         except OSError as e:
             raise StorageError(
                 f"{e.filename or self.path}: cannot be written while creating the store "
-                f"({reason_of(e)}){advice_on(e)}"
+                f"({os_error_reason(e)}){write_error_advice(e)}"
             ) from None
 
     def _opened(self) -> Rdict:
@@ -170,7 +170,7 @@ class NewStore:
         text = " ".join(str(error).split())
         if text.startswith(corruption):
             return CorruptionError(f"{self.path}: {text}")
-        if lack := lack_in(text):
+        if lack := shortage_in_message(text):
             return StorageError(f"{self.path}: {lack}")
         return StorageError(
             f"{self.path}: cannot create the store: {text}; check space and permissions in "

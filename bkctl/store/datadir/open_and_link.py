@@ -133,7 +133,7 @@ def is_open(db_dir: Path) -> bool:
     return bool(struct.unpack("hhqqi4x", answer)[0] != fcntl.F_UNLCK)
 
 
-def pieces_of(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
+def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
     """Yield the first `size` bytes of an open file in chunks.
 
     With `key`, apply its stream cipher, which decrypts ciphertext and encrypts plaintext.
@@ -166,4 +166,4 @@ def allow_descriptors(count: int, source: Path, what: str) -> None:
 def copy_prefix(descriptor: int, target: Path, size: int) -> None:
     """Copy the first `size` bytes of an open file to a new one."""
     with target.open("xb") as out:
-        out.writelines(pieces_of(descriptor, size))
+        out.writelines(read_file_chunks(descriptor, size))

@@ -43,7 +43,7 @@ def open_plain(path: Path, key: FileKey | None) -> FileReader:
     return DecryptedFile(path, key)
 
 
-def is_encrypted_view(db_dir: Path) -> bool:
+def is_encrypted_snapshot(db_dir: Path) -> bool:
     """Return whether a store snapshot is encrypted, in which case RocksDB cannot open it."""
     return (db_dir / KEYS).is_symlink()
 
@@ -64,14 +64,14 @@ def take_added(db_dir: Path) -> dict[str, bytes]:
     return {name: bytes.fromhex(iv) for name, iv in (line.split(" ") for line in lines)}
 
 
-class ViewFiles:
+class SnapshotFiles:
     """Opens the files of one store snapshot; `keys` maps encrypted files' names to their keys."""
 
     def __init__(self, db_dir: Path) -> None:
         """Load the snapshot's file keys, if any; raise OSError if the snapshot is gone."""
         self._db_dir = db_dir
         self.keys: dict[str, FileKey] = {}
-        if is_encrypted_view(db_dir):
+        if is_encrypted_snapshot(db_dir):
             from bkctl.store.encryption.snapshot_keys import decode_keys
 
             self.keys = decode_keys((db_dir / KEYS).read_bytes())

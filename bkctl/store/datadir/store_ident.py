@@ -36,7 +36,7 @@ def has_plain_keys(is_raw: bool, api_version: int) -> bool:
     return is_raw and api_version != API_V2
 
 
-def raw_window(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
+def clip_to_raw_keys(start_key: bytes, end_key: bytes) -> tuple[bytes, bytes]:
     """Clip a key range to API V2's RawKV keys; raise UsageError if the result is empty.
 
     These keys start with `r`, followed by a three-byte keyspace ID.

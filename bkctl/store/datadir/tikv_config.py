@@ -16,7 +16,7 @@ from msgspec import Struct
 from bkctl.codec import toml_text
 from bkctl.errors import SourceError
 from bkctl.process.files.small import read_small
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 NAME = "last_tikv.toml"
 _MAX_BYTES = 4 << 20
@@ -55,7 +55,7 @@ def _parse(path: Path) -> TikvConfig:
         document = toml_text.loads(text)
     except OSError as e:
         raise SourceError(
-            f"{path}: the TiKV configuration cannot be read ({reason_of(e)})"
+            f"{path}: the TiKV configuration cannot be read ({os_error_reason(e)})"
         ) from None
     except (ValueError, RecursionError):
         raise SourceError(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from rocksdict import AccessType, Rdict, ReadOptions
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.process.shortage import lack_in
+from bkctl.process.shortage import shortage_in_message
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.db.rocksdb_options import rocksdb_options
 from bkctl.store.scan.rocksdb_scan import RecordScan, Scan
@@ -100,7 +100,7 @@ class Database:
         """Return whether `key` exists in a column family, even if its value is in a Titan blob
         file.
         """
-        if family != BLOB_FAMILY or not self._blob_files().are_there:
+        if family != BLOB_FAMILY or not self._blob_files().has_titandb:
             return self.get(family, key) is not None
         return self.scan_columns(family, key, key + b"\0").take_stored() is not None
 
@@ -128,7 +128,7 @@ class Database:
         return ColumnScan(family, lower, upper, self._ways(family, upper), suffixes, hidden)
 
     def _hidden_in(self, family: str) -> HiddenKeys | None:
-        return self.hidden if self.hidden is not None and self.hidden.are_in(family) else None
+        return self.hidden if self.hidden is not None and self.hidden.applies_to(family) else None
 
     def _ways(self, family: str, upper: bytes) -> Ways:
         from bkctl.store.scan.batch_scan import Ways
@@ -186,7 +186,7 @@ class Database:
                 f"{self._db_dir}: no space left for temporary files; "
                 "set TMPDIR or --work-dir to a directory with space"
             )
-        if lack := lack_in(text):
+        if lack := shortage_in_message(text):
             return StorageError(f"{self._source}: the store cannot be read: {lack}")
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):

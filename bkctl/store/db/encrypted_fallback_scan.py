@@ -14,7 +14,7 @@ import weakref
 from pathlib import Path
 
 from bkctl.codec.log import read_blocks
-from bkctl.process.folders import PrivateFolder, making_files
+from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.store.datadir.memfd import memory_folder
 from bkctl.store.datadir.snapshot_files import own_manifest
 from bkctl.store.db.database import Database
@@ -92,7 +92,7 @@ class MemoryScan:
             self._folder = memory_folder(self._tables.db_dir.parents[1], needed)
             # A scan may be dropped before its end.
             weakref.finalize(self, self._folder.close)
-            with making_files(self._folder.path):
+            with temp_file_errors(self._folder.path):
                 self._fill(self._folder.path, files)
             self._database = Database(self._folder.path, self._source)
             self._scan = self._database.scan(self._family, start, self._next)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.store.datadir.snapshot_files import is_encrypted_view
+from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 
 if TYPE_CHECKING:
     from bkctl.store.db.database import Database
@@ -16,7 +16,7 @@ def open_database(db_dir: Path, source: Path) -> Database:
 
     Raise CorruptionError if the snapshot is corrupt.
     """
-    if is_encrypted_view(db_dir):
+    if is_encrypted_snapshot(db_dir):
         from bkctl.store.db.encrypted_database import EncryptedDatabase
 
         return EncryptedDatabase(db_dir, source)

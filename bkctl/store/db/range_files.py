@@ -27,7 +27,7 @@ _FEW_BLOCKS = 2
 _MANY_FILES = 64
 
 
-def holders_of(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
+def fingerprint_range_files(database: Database, family: str, lower: bytes, upper: bytes) -> bytes:
     """Return a hash that identifies the set of SST files with records in `[lower, upper)`.
 
     Return b"" if the range is small or the files cannot be determined.

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from bkctl.codec.log import blocks_of, read_records
+from bkctl.codec.log import read_records, split_into_blocks
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
 from bkctl.store.format.version_state import FAMILY, Edits, Span
@@ -49,14 +49,14 @@ LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 class LogHistory(Struct, frozen=True):
     """The state at the start of a MANIFEST, and the WAL files that were created since.
 
-    At the start, sequence numbers up to `begun_at` and file numbers below `next_file` were
+    At the start, sequence numbers up to `start_sequence` and file numbers below `next_file` were
     assigned. Later WAL files start after sequence number `flushed_to`; `named` are those that the
     MANIFEST mentions and still needs. `kept_from` is the oldest WAL number that RocksDB needs, or 0
     if that is not recorded.
     """
 
     next_file: int = 0
-    begun_at: int = 0
+    start_sequence: int = 0
     flushed_to: int = 0
     named: frozenset[int] = frozenset()
     kept_from: int = 0
@@ -173,7 +173,7 @@ def read_manifest(
     TornTailError for a truncated final record, unless `torn_tail_ok` is set.
     """
     builder = _StateBuilder()
-    blocks = blocks_of(content) if isinstance(content, bytes) else content
+    blocks = split_into_blocks(content) if isinstance(content, bytes) else content
     for record in read_records(blocks, path, torn_tail_ok=torn_tail_ok):
         try:
             builder.apply(record)

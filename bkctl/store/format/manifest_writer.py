@@ -71,7 +71,7 @@ def _log_numbers(state: ManifestState, next_log: int) -> Iterator[bytes]:
         yield _FAMILY_ID + encode_uvarint(family.id) + number
 
 
-def of_families(state: ManifestState, next_file: int) -> Iterator[bytes]:
+def empty_manifest(state: ManifestState, next_file: int) -> Iterator[bytes]:
     """Yield a MANIFEST with the column families of `state` and no files, for WAL replay.
 
     New files are numbered from `next_file`. Keys use the bytewise comparator.

@@ -187,7 +187,7 @@ def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
     ingested = {number for number in state.ingested if number in missing}
     if len(ingested) == len(missing):
         return True
-    recent = range(max(missing.start, history.begun_at + 1), missing.stop)
+    recent = range(max(missing.start, history.start_sequence + 1), missing.stop)
     if not all(number in ingested for number in recent):
         return False
     known = sum(log < number < history.next_file for number in state.known_numbers)

@@ -31,7 +31,7 @@ from bkctl.codec.log import (
     read_part,
 )
 from bkctl.errors import CorruptionError
-from bkctl.process.shortage import starved
+from bkctl.process.shortage import shortage_from_error
 from bkctl.sst.format.file_reader import FileReader
 
 _BATCH = struct.Struct("<QI")
@@ -122,7 +122,7 @@ def _decompress(record: bytes, begin: int) -> bytes:
     try:
         plain = zstandard.ZstdDecompressor().stream_reader(record).read(_MAX_BATCH + 1)
     except zstandard.ZstdError as e:
-        if starved(e):
+        if shortage_from_error(e):
             raise MemoryError from None
         raise BrokenLogError(begin, f"a WAL record cannot be decompressed ({e})") from None
     if len(plain) > _MAX_BATCH:

@@ -64,7 +64,7 @@ class ColumnScan:
         self._hidden = hidden
         self._family, self._ways, self._suffixes = family, ways, suffixes
         self._lower, self._upper = lower, upper
-        self._may_have_blobs = family == BLOB_FAMILY and ways.blobs.are_there
+        self._may_have_blobs = family == BLOB_FAMILY and ways.blobs.has_titandb
         self._ours: MergedScan | RowScan | None = None
         self._plain: RecordScan | None = None
         self._lookup: Lookup | None = None

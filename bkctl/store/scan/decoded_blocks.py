@@ -24,7 +24,7 @@ class UnreadableError(BkctlError):
     """Raised for data that bkctl's own readers do not support, so that RocksDB reads it instead."""
 
 
-class Stretch(Struct, frozen=True):
+class FileBlocks(Struct, frozen=True):
     """Data blocks read from one SST file.
 
     `sequence` is the sequence number of all their records, or None if each record has its own.
@@ -41,18 +41,18 @@ class Stretch(Struct, frozen=True):
         """The total uncompressed size of the blocks in bytes."""
         return sum(self.blocks.sizes)
 
-    def first(self, count: int) -> Stretch:
+    def first(self, count: int) -> FileBlocks:
         """Return the first `count` blocks."""
-        return Stretch(self.blocks.first(count), self.sequence)
+        return FileBlocks(self.blocks.first(count), self.sequence)
 
 
-def sizes_of(stretches: Sequence[Stretch]) -> list[int]:
+def uncompressed_block_sizes(stretches: Sequence[FileBlocks]) -> list[int]:
     """Return the uncompressed size of every block in `stretches`."""
     return [size for stretch in stretches for size in stretch.blocks.sizes]
 
 
 def records(
-    stretches: Sequence[Stretch],
+    stretches: Sequence[FileBlocks],
     wanted: Suffixes | None = None,
     room: PlainBlocks | None = None,
     most: int | None = None,
@@ -61,7 +61,7 @@ def records(
 
     `wanted` and `most` are passed to `decode_blocks`. Raise its errors, and UnreadableError.
     """
-    blocks = room or PlainBlocks.empty(sizes_of(stretches))
+    blocks = room or PlainBlocks.empty(uncompressed_block_sizes(stretches))
     unpack([stretch.blocks for stretch in stretches], blocks)
     columns = decode_blocks(blocks, wanted, most)
     if wanted is None:
@@ -83,7 +83,7 @@ def records(
 
 
 def _stored_blocks(
-    columns: Columns, stretches: Sequence[Stretch], blocks: PlainBlocks
+    columns: Columns, stretches: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> StoredBlocks | None:
     """Return the compressed blocks reusable in a backup: only values with sequence number 0."""
     if not any(stretch.blocks.stored[0].codec for stretch in stretches):

@@ -39,7 +39,7 @@ class HiddenKeys:
         keys = [bytes.fromhex(bound.decode()) for bound in bounds]
         return cls(zip(keys[::2], keys[1::2], strict=True), families.decode().split(","))
 
-    def are_in(self, family: str) -> bool:
+    def applies_to(self, family: str) -> bool:
         """Return whether the exclusion applies to a column family."""
         return family in self._families
 

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bkctl.codec.sorted_strings import first_differences, search, stable_order
-from bkctl.codec.stored_blocks import StoredBlocks, together
+from bkctl.codec.stored_blocks import StoredBlocks, combine_blocks
 from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars
 from bkctl.errors import CorruptionError
 from bkctl.process import heartbeat
@@ -267,7 +267,7 @@ def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
 def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
     """Return the reusable blocks of `pieces` after their records have moved to rows `places`."""
     stops = np.cumsum([len(piece) for piece in pieces]).tolist()
-    return together(
+    return combine_blocks(
         [
             piece.values.blocks.spread(places[stop - len(piece) : stop])
             for piece, stop in zip(pieces, stops, strict=True)

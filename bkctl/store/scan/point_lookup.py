@@ -14,7 +14,7 @@ import numpy as np
 
 from bkctl.codec.sorted_strings import search
 from bkctl.codec.strings import I64, ByteStrings
-from bkctl.store.scan.decoded_blocks import KIND_BITS, Stretch, records
+from bkctl.store.scan.decoded_blocks import KIND_BITS, FileBlocks, records
 from bkctl.store.scan.table_cache import SortedRun, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
@@ -85,13 +85,13 @@ class Lookup:
         keys: Sequence[bytes],
         wanted: I64,
         plain_bytes: int,
-    ) -> tuple[list[Stretch], int]:
+    ) -> tuple[list[FileBlocks], int]:
         """Read the blocks of a run that can contain the keys at the indexes `wanted`.
 
         Return the blocks and the number of leading keys they cover, which is less than all keys if
         the byte budget runs out.
         """
-        stretches: list[Stretch] = []
+        stretches: list[FileBlocks] = []
         left, file_number = plain_bytes, 0
         numbers = iter(wanted.tolist())
         number = next(numbers, None)

@@ -21,7 +21,7 @@ from bkctl.process import heartbeat
 _STEP = 16
 _VALUE = itemgetter(1)
 
-ErrorOf = Callable[[Exception], BkctlError]
+ErrorConverter = Callable[[Exception], BkctlError]
 
 
 class RecordScan(Protocol):
@@ -70,7 +70,7 @@ class Scan:
     """A forward scan of one column family by RocksDB; call `take` until it returns no records."""
 
     def __init__(
-        self, family: Rdict, lower: bytes, upper: bytes, readahead: int, error: ErrorOf
+        self, family: Rdict, lower: bytes, upper: bytes, readahead: int, error: ErrorConverter
     ) -> None:
         """Start a scan of `[lower, upper)`; `error` converts RocksDB exceptions to bkctl errors."""
         self._family, self._error = family, error

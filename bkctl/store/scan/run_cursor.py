@@ -11,7 +11,7 @@ from bkctl.errors import CorruptionError
 from bkctl.sst.read.batch_decoder import Columns, TooManyError, row_counts
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
-from bkctl.store.scan.decoded_blocks import Stretch, records, sizes_of
+from bkctl.store.scan.decoded_blocks import FileBlocks, records, uncompressed_block_sizes
 from bkctl.store.scan.table_cache import SortedRun, SstTable, Tables
 
 MAX_TRAILER = (1 << 64) - 1
@@ -54,7 +54,7 @@ class Cursor:
         self._stored_bytes, self._ratio = 0, _USUAL_RATIO
         self._last: Position | None = None
         self.reached: Position = b"", -1
-        self.stretches: list[Stretch] = []
+        self.stretches: list[FileBlocks] = []
         self.size = self.taken = 0
         # The values of `_file`, `_block` and `_stop` at the start of each entry in `stretches`.
         self._beginnings: list[tuple[int, int, int]] = []
@@ -140,12 +140,12 @@ class Cursor:
         self.read()
         return True
 
-    def let_go(self) -> None:
+    def release_decoded(self) -> None:
         """Release the blocks that have been decoded."""
         self.stretches, self._beginnings = [], []
         self.taken, self.size = self.taken + self.size, 0
 
-    def decode_to(self, first: Position, last: Position) -> None:
+    def note_decoded_range(self, first: Position, last: Position) -> None:
         """Record the first and last decoded positions; raise CorruptionError if out of order."""
         if self._last is not None and first <= self._last:
             raise CorruptionError(
@@ -169,7 +169,7 @@ def decoded(
     groups = [[cursor] for cursor in read if cursor.size >= _SMALL]
     if small := [cursor for cursor in read if cursor.size < _SMALL]:
         groups.append(small)
-    sizes = [sizes_of(_stretches(group)) for group in groups]
+    sizes = [uncompressed_block_sizes(_stretches(group)) for group in groups]
     rooms = PlainBlocks.sharing(sizes, 0 if rest is None else len(rest.values.data))
     if rest is not None:
         rest.values = rest.values.moved(rooms[-1].data, rooms[-1].stop)
@@ -183,7 +183,7 @@ def decoded(
     return in_order, mixed
 
 
-def _stretches(cursors: Sequence[Cursor]) -> list[Stretch]:
+def _stretches(cursors: Sequence[Cursor]) -> list[FileBlocks]:
     return [stretch for cursor in cursors for stretch in cursor.stretches]
 
 
@@ -194,7 +194,7 @@ def _decode(
     columns, room = _at_most(cursors, suffixes, room, most)
     blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
     for cursor in cursors:
-        cursor.let_go()
+        cursor.release_decoded()
     if not len(columns):
         return None
     stops = np.array([len(columns)])
@@ -205,7 +205,7 @@ def _decode(
     nonempty = np.flatnonzero(starts < stops)
     ends = _positions(columns, starts[nonempty]), _positions(columns, stops[nonempty] - 1)
     for number, first, last in zip(nonempty.tolist(), *ends, strict=True):
-        cursors[number].decode_to(first, last)
+        cursors[number].note_decoded_range(first, last)
     return columns
 
 
@@ -218,7 +218,7 @@ def _at_most(
             return records(_stretches(cursors), suffixes, room, most), room
         except TooManyError as e:
             are_fewer = [cursor.put_back(_SAFELY * e.share) for cursor in cursors]
-        room = PlainBlocks(room.data, sizes_of(_stretches(cursors)), room.start)
+        room = PlainBlocks(room.data, uncompressed_block_sizes(_stretches(cursors)), room.start)
         most = most if any(are_fewer) else None
 
 

@@ -23,9 +23,9 @@ from bkctl.sst.format.file_reader import CachedReader
 from bkctl.sst.format.footer import BlockHandle
 from bkctl.sst.format.properties import EXTERNAL_VERSION
 from bkctl.sst.read.reader import RANGE_DELETIONS, FileReader, SstReader
-from bkctl.store.datadir.snapshot_files import ViewFiles, own_manifest
+from bkctl.store.datadir.snapshot_files import SnapshotFiles, own_manifest
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
-from bkctl.store.scan.decoded_blocks import Stretch, UnreadableError
+from bkctl.store.scan.decoded_blocks import FileBlocks, UnreadableError
 
 # An open file keeps its index in memory: about 100 bytes per block.
 _OPEN_TABLES = 512
@@ -132,7 +132,9 @@ class SstTable:
         """Return the block's on-disk size in bytes."""
         return self._sizes[block]
 
-    def read(self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False) -> Stretch:
+    def read(
+        self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False
+    ) -> FileBlocks:
         """Read blocks `[first, stop)`, stopping early (after at least one) at `plain_bytes`.
 
         See `SstReader.fetch_blocks`. Raise CorruptionError or StorageError on failure.
@@ -141,12 +143,12 @@ class SstTable:
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
         handles = list(map(BlockHandle, self._offsets[first:within], self._sizes[first:within]))
         blocks = self._sst.fetch_blocks(handles, plain_bytes, for_reuse=for_reuse)
-        return Stretch(blocks, self.sequence)
+        return FileBlocks(blocks, self.sequence)
 
-    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> Stretch:
+    def read_single(self, numbers: Sequence[int], plain_bytes: int) -> FileBlocks:
         """Read the blocks with the ascending `numbers`, stopping early at `plain_bytes`."""
         handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
-        return Stretch(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
+        return FileBlocks(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
 
 
 def _index(sst: SstReader) -> tuple[list[bytes], array[int], array[int]]:
@@ -204,7 +206,7 @@ def _group_into_runs(files: Iterable[LiveFile]) -> list[SortedRun]:
 class Tables:
     """The SST files of a store snapshot by column family, with an LRU cache of open files."""
 
-    def __init__(self, db_dir: Path, files: ViewFiles | None = None) -> None:
+    def __init__(self, db_dir: Path, files: SnapshotFiles | None = None) -> None:
         """Set up lazy access to `db_dir`; `files` overrides how its files are opened."""
         self.db_dir = db_dir
         self._view_files = files
@@ -277,8 +279,8 @@ class Tables:
         self._open.move_to_end(file.number)
         return table
 
-    def view(self) -> ViewFiles:
+    def view(self) -> SnapshotFiles:
         """Return the object that opens, and if necessary decrypts, the snapshot's files."""
         if self._view_files is None:
-            self._view_files = ViewFiles(self.db_dir)
+            self._view_files = SnapshotFiles(self.db_dir)
         return self._view_files

@@ -18,7 +18,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.format.manifest import LiveFile
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 _REGIONS = "raft"
@@ -47,7 +47,7 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
         yield LostKeys(BLOB_FAMILY, file.smallest_key or _DATA, upper, why, only_values=True)
 
 
-def _make_readable(view: PinnedView, name: str) -> None:
+def _make_readable(view: StoreSnapshot, name: str) -> None:
     """If parts of a file have I/O errors, replace it with a copy that has zeros there.
 
     Record checksums later detect the records that were in those parts.
@@ -66,7 +66,7 @@ def _readable(reader: FileReader, offset: int, length: int) -> bytes:
     return b""
 
 
-def heal(view: PinnedView) -> tuple[LostKeys, ...]:
+def heal(view: StoreSnapshot) -> tuple[LostKeys, ...]:
     """Check all files of a store snapshot, remove corrupt parts, and return the lost key ranges.
 
     Raise CorruptionError if Region metadata is lost, and StorageError if there is no space for the
@@ -94,7 +94,7 @@ def heal(view: PinnedView) -> tuple[LostKeys, ...]:
     return tuple(lost)
 
 
-def _heal_file(view: PinnedView, file: LiveFile) -> Iterator[LostKeys]:
+def _heal_file(view: StoreSnapshot, file: LiveFile) -> Iterator[LostKeys]:
     """Replace an SST file that has corrupt blocks with a repaired copy; yield the lost ranges.
 
     Raise CorruptionError if the entire file is lost.

@@ -23,11 +23,11 @@ from pathlib import Path
 from bkctl.codec.cipher import IV_SIZE, new_iv, random_cipher
 from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.process.folders import making_files
+from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.datadir.memfd import MemoryFile, remove_memory_leftovers
-from bkctl.store.datadir.open_and_link import pieces_of
+from bkctl.store.datadir.open_and_link import read_file_chunks
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.encryption.snapshot_keys import encode_keys
@@ -35,8 +35,8 @@ from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.wal_files import OpenLog
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted
-from bkctl.store.snapshot.open_file_set import NamedManifest, no_entry
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.open_file_set import NamedManifest, missing_entry_error
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import FLUSH_BUFFER, LogFlusher
 from bkctl.store.titan.log_entries import with_marked_indexes
 from bkctl.store.titan.manifest import FOLDER
@@ -46,7 +46,7 @@ _MAGIC_SIZE = 8
 _PIECE = 3 * FLUSH_BUFFER // 4
 
 
-class EncryptedView(PinnedView):
+class EncryptedSnapshot(StoreSnapshot):
     """A snapshot of an encrypted store; its files must be opened with `ViewFiles`."""
 
     def __init__(
@@ -100,7 +100,7 @@ class EncryptedView(PinnedView):
                 added += files
                 last_sequence = max(last_sequence, last)
         writer.add(added, last_sequence)
-        with making_files(self.db_dir):
+        with temp_file_errors(self.db_dir):
             for path in logs.values():
                 path.unlink()
                 keys.pop(path.name, None)
@@ -149,12 +149,12 @@ class EncryptedView(PinnedView):
         if key is not None:
             self._keys[name] = key
         elif not is_plain:
-            raise no_entry(self._at_rest, path, what)
+            raise missing_entry_error(self._at_rest, path, what)
 
     def _find_log_key(self, log: OpenLog) -> None:
         """Look up a WAL file's key and check that it decrypts, so it is not mistaken for empty."""
         key = self._at_rest.key_of(log.path)
-        head = pieces_of(log.descriptor, min(log.size, BLOCK_SIZE), key)
+        head = read_file_chunks(log.descriptor, min(log.size, BLOCK_SIZE), key)
         begins = beginning(b"".join(head))
         is_plain = begins not in (Beginning.CUT, Beginning.DAMAGED)
         self._find_key(log.path, log.path.name, "WAL file", is_plain=is_plain)

@@ -21,14 +21,14 @@ from msgspec import Struct, structs
 
 from bkctl.codec.cipher import Cipher, new_iv
 from bkctl.codec.log import read_blocks, write_records
-from bkctl.process.folders import making_files
+from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.memfd import memory_folder
-from bkctl.store.datadir.open_and_link import pieces_of
+from bkctl.store.datadir.open_and_link import read_file_chunks
 from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.encryption.decrypted import FileKey
 from bkctl.store.format.manifest import LiveFile, ManifestState, read_manifest
-from bkctl.store.format.manifest_writer import of_families, with_files
+from bkctl.store.format.manifest_writer import empty_manifest, with_files
 
 # Space reserved for RocksDB's own files.
 _REPLAY_SPARE = 16 << 20
@@ -46,7 +46,7 @@ class LogPiece(Struct, frozen=True):
 
         Raise OSError on failure.
         """
-        (folder / _MANIFEST).write_bytes(b"".join(of_families(state, max(self.batches) + 1)))
+        (folder / _MANIFEST).write_bytes(b"".join(empty_manifest(state, max(self.batches) + 1)))
         (folder / "CURRENT").write_text(f"{_MANIFEST}\n")
         for number, batches in self.batches.items():
             with (folder / f"{number:06}.log").open("xb") as out:
@@ -103,7 +103,7 @@ class EncryptedWriter:
         needed = 5 * piece.size // 2 + _REPLAY_SPARE
         # Prefer the snapshot's parent directory, if it is on a tmpfs.
         with memory_folder(self._db_dir.parents[1], needed) as folder:
-            with making_files(folder):
+            with temp_file_errors(folder):
                 piece.write(folder, self.state)
             flush(folder)
             manifest = own_manifest(folder)
@@ -115,7 +115,7 @@ class EncryptedWriter:
         """Add `files` to the snapshot's MANIFEST and mark all WAL files as no longer needed."""
         state = structs.replace(self.state, last_sequence=last_sequence)
         path = own_manifest(self._db_dir)
-        with open_plain(path, self._keys.get(path.name)) as before, making_files(self._db_dir):
+        with open_plain(path, self._keys.get(path.name)) as before, temp_file_errors(self._db_dir):
             blocks = read_blocks(before.read_at, before.size)
             content = with_files(blocks, self._manifest, files, state, next(self._numbers))
             path.unlink()
@@ -127,8 +127,8 @@ class EncryptedWriter:
         """Encrypt an SST file from the tmpfs into the snapshot, under a new file number."""
         own = structs.replace(file, number=next(self._numbers))
         target = self._db_dir / own.name
-        with making_files(target), FileReader(folder / file.name) as plain:
-            pieces = pieces_of(plain.fileno(), file.size)
+        with temp_file_errors(target), FileReader(folder / file.name) as plain:
+            pieces = read_file_chunks(plain.fileno(), file.size)
             self._keys[own.name] = write_encrypted(target, pieces, self._cipher)
         return own
 

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning, blocks_of
+from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning, split_into_blocks
 from bkctl.errors import CorruptionError
 from bkctl.store.datadir.open_and_link import (
     allow_descriptors,
@@ -30,7 +30,7 @@ from bkctl.store.datadir.open_and_link import (
     manifest_name,
     open_sized,
     opened_manifest,
-    pieces_of,
+    read_file_chunks,
     size_of,
 )
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta, read_titan_manifest
@@ -78,20 +78,20 @@ class NamedManifest:
                 self.key = self._at_rest.key_of(self.path)
                 head = os.pread(descriptor, min(self.size, BLOCK_SIZE), 0)
                 if self.key is None and beginning(head) is not Beginning.WHOLE:
-                    raise no_entry(self._at_rest, self.path, "MANIFEST")
+                    raise missing_entry_error(self._at_rest, self.path, "MANIFEST")
             yield descriptor
 
     def blocks(self, descriptor: int) -> Iterator[bytes]:
         """Yield the MANIFEST's decrypted contents as log blocks."""
-        for piece in pieces_of(descriptor, self.size, self.key):
-            yield from blocks_of(piece)
+        for piece in read_file_chunks(descriptor, self.size, self.key):
+            yield from split_into_blocks(piece)
 
     def moved_on(self) -> bool:
         """Return whether the MANIFEST has been replaced or has grown since it was opened."""
         return current(self._folder) != self._current_content or size_of(self.path) != self.size
 
 
-def no_entry(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
+def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionError:
     """Return the error for a file that is not valid plaintext and has no entry in file.dict."""
     return CorruptionError(
         f"{path}: not a valid unencrypted {what}, and {at_rest.path} has no entry for it: one of "

@@ -111,14 +111,14 @@ class Inspector:
         try:
             yield from self._helper.ask(request)
         except HelperDiedError as e:
-            raise store_died(self._source, e) from None
+            raise reader_death_error(self._source, e) from None
 
 
 class StoreCrashError(CorruptionError):
     """Raised when RocksDB crashes on a store without identifying the corrupt file."""
 
 
-def store_died(source: Path, death: HelperDiedError) -> BkctlError:
+def reader_death_error(source: Path, death: HelperDiedError) -> BkctlError:
     """Return the error to raise when the subprocess reading the store `source` has died."""
     if death.is_crash:
         return StoreCrashError(

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.log import read_blocks
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.process.folders import PrivateFolder, making_files
+from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.datadir.open_and_link import allow_descriptors, copy_prefix, is_open, unknown_files
@@ -48,7 +48,7 @@ _PREFIX = "bkctl-view-"
 _ATTEMPTS = 200
 
 
-class PinnedView:
+class StoreSnapshot:
     """A store snapshot in a private directory; a context manager. Open `db_dir` read-only.
 
     `state` lists the live files, and `manifest` is the store's MANIFEST, for messages. If `has_wal`
@@ -87,7 +87,7 @@ class PinnedView:
         self._folder = PrivateFolder(_PREFIX, work_dir)
         self.db_dir = self._folder.path / "db"
         try:
-            with making_files(self.db_dir):
+            with temp_file_errors(self.db_dir):
                 self.db_dir.mkdir()
             self.state = self._pin()
             self.edits, self.lineage = self.state.edits, self._lineage()
@@ -96,7 +96,7 @@ class PinnedView:
             self.close()
             raise
 
-    def __enter__(self) -> PinnedView:
+    def __enter__(self) -> StoreSnapshot:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -116,7 +116,7 @@ class PinnedView:
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
         """Write a file to the private directory and return its path; raise StorageError if full."""
         path = self.folder / name
-        with making_files(path), path.open("wb") as out:
+        with temp_file_errors(path), path.open("wb") as out:
             out.writelines(content)
         return path
 
@@ -168,7 +168,7 @@ class PinnedView:
         hidden = tuple(hidden)
         hidden_names = {file.name for file in hidden}
         narrow = self.folder / "narrow"
-        with making_files(narrow):
+        with temp_file_errors(narrow):
             shutil.rmtree(narrow, ignore_errors=True)
             narrow.mkdir()
             for file in self.state.live_files:
@@ -190,7 +190,7 @@ class PinnedView:
 
     def put_file(self, name: str, pieces: Iterable[bytes]) -> None:
         """Atomically write a file into the snapshot from `pieces`, without encrypting them."""
-        with making_files(self.db_dir):
+        with temp_file_errors(self.db_dir):
             new = self.db_dir / f"{name}.new"
             with new.open("xb") as out:
                 out.writelines(pieces)
@@ -263,7 +263,7 @@ class PinnedView:
         )
 
     def _open_logs(self, state: ManifestState) -> list[OpenLog]:
-        wal_dir, configured = self._layout.wal_dir, self._layout.told_wal_dir
+        wal_dir, configured = self._layout.wal_dir, self._layout.configured_wal_dir
         if configured is not None:
             wal_dir = choose_wal_dir(wal_dir, configured, state.min_log_number)
         logs = open_logs(wal_dir, state.min_log_number)
@@ -290,7 +290,7 @@ class PinnedView:
 
     def _check_logs(self, state: ManifestState, logs: list[OpenLog]) -> None:
         """Validate the WAL copies and truncate them to their valid ends; raise CorruptionError."""
-        with making_files(self.db_dir):
+        with temp_file_errors(self.db_dir):
             kept = check_logs(
                 logs,
                 self.db_dir,
@@ -310,7 +310,7 @@ class PinnedView:
 
     def _fill(self, manifest: NamedManifest, descriptor: int, logs: list[OpenLog]) -> None:
         """Populate the snapshot: link the SST files, and copy the small, mutable files."""
-        with making_files(self.db_dir):
+        with temp_file_errors(self.db_dir):
             shutil.rmtree(self.db_dir)
             self.db_dir.mkdir()
             # Link only live files: RocksDB may reuse other numbers for the snapshot's new files.

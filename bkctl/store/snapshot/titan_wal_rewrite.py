@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bkctl.codec.log import write_records
 from bkctl.errors import CorruptionError
-from bkctl.process.folders import making_files
+from bkctl.process.folders import temp_file_errors
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.titan.log_entries import with_marked_indexes
 from bkctl.store.titan.manifest import FOLDER
@@ -32,7 +32,7 @@ def mark_blob_indexes(db_dir: Path, source: Path) -> None:
                 continue
             rewritten = log.with_suffix(".marked")
             batches = read_batches(log, number)
-            with making_files(db_dir):
+            with temp_file_errors(db_dir):
                 with rewritten.open("xb") as out:
                     out.writelines(write_records(with_marked_indexes(b) or b for b in batches))
                 rewritten.replace(log)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError, SourceError, StorageError
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.process.shortage import lack_in
-from bkctl.store.datadir.snapshot_files import is_encrypted_view
-from bkctl.store.snapshot.probe_process import store_died
+from bkctl.process.shortage import shortage_in_message
+from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
+from bkctl.store.snapshot.probe_process import reader_death_error
 from bkctl.store.snapshot.titan_wal_rewrite import mark_blob_indexes
 from bkctl.store.titan.manifest import FOLDER
 
@@ -24,7 +24,7 @@ def flush_logs(
 
     Do nothing for an encrypted snapshot, which replays its WAL itself.
     """
-    if is_encrypted_view(db_dir):
+    if is_encrypted_snapshot(db_dir):
         return
     with LogFlusher(source, is_cancelled) as flusher:
         flusher.flush(db_dir)
@@ -58,14 +58,14 @@ class LogFlusher:
                 pass
         except HelperDiedError as e:
             if e.is_crash:
-                raise store_died(self._source, e) from None
+                raise reader_death_error(self._source, e) from None
             raise SourceError(
                 f"{self._source}: the process that replays the write-ahead log ended "
                 f"unexpectedly: {e}"
             ) from None
 
 
-def flush_here(db_dir: Path, source: Path) -> None:
+def flush_logs_in_process(db_dir: Path, source: Path) -> None:
     """Replay the WAL in `db_dir` in the current process, which RocksDB may
     crash; see LogFlusher.
     """
@@ -103,7 +103,7 @@ def _flush(db_dir: Path, source: Path) -> None:
         db.close()
     except Exception as e:  # rocksdict raises nothing narrower
         text = " ".join(str(e).split())
-        if lack := lack_in(text):
+        if lack := shortage_in_message(text):
             raise StorageError(
                 f"{db_dir}: the write-ahead log cannot be replayed in this temporary directory: "
                 f"{lack} (--work-dir sets another directory)"

@@ -46,7 +46,7 @@ class Blobs:
         self._growth = 1.0
 
     @property
-    def are_there(self) -> bool:
+    def has_titandb(self) -> bool:
         """Whether the store has a titandb directory."""
         return self._folder.is_dir()
 
@@ -166,7 +166,7 @@ class Blobs:
 
     def _why_missing(self, key: bytes) -> str:
         of_key = f"the value of {key.hex().upper()} should be stored in it"
-        if self.are_there:
+        if self.has_titandb:
             return f"titandb's MANIFEST does not list this blob file, but {of_key}"
         return (
             f"the blob file is missing, but {of_key}; if TiKV's rocksdb.titan.dirname is set to "

@@ -104,7 +104,7 @@ def quoted(*names: str) -> str:
     return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 
 
-def text_of(text: str) -> str:
+def string_literal(text: str) -> str:
     """Return `text` as a quoted and escaped SQL string literal."""
     return "'" + text.translate(_ESCAPED) + "'"
 
@@ -178,10 +178,10 @@ def default_statements(table: Table, name: str) -> Iterator[str]:
 
 def add_foreign_key(foreign_key: ForeignKey, name: str, to: str) -> str:
     """Return the ALTER TABLE that adds a foreign key from `name` to `to`, both already quoted."""
-    return f"ALTER TABLE {name} ADD {constraint_of(foreign_key, to)}"
+    return f"ALTER TABLE {name} ADD {foreign_key_clause(foreign_key, to)}"
 
 
-def constraint_of(foreign_key: ForeignKey, to: str) -> str:
+def foreign_key_clause(foreign_key: ForeignKey, to: str) -> str:
     """Return the CONSTRAINT clause of a foreign key to the table `to`, which is already quoted."""
     columns = ", ".join(quoted(each.text) for each in foreign_key.cols or ())
     referred = ", ".join(quoted(each.text) for each in foreign_key.ref_cols or ())
@@ -221,7 +221,7 @@ def _create_sequence(table: Table, name: str) -> str:
         + (f"CACHE {sequence.cache_value}" if sequence.has_cache else "NOCACHE")
         + (" CYCLE" if sequence.is_cycle else " NOCYCLE")
     )
-    return statement + (f" COMMENT={text_of(sequence.comment)}" if sequence.comment else "")
+    return statement + (f" COMMENT={string_literal(sequence.comment)}" if sequence.comment else "")
 
 
 def _column(table: Table, column: Column) -> str:
@@ -247,7 +247,7 @@ def _column(table: Table, column: Column) -> str:
             bits += f", {table.auto_random_range_bits}"
         words.append(f"/*T![auto_rand] AUTO_RANDOM({bits}) */")
     if column.comment:
-        words.append(f"COMMENT {text_of(column.comment)}")
+        words.append(f"COMMENT {string_literal(column.comment)}")
     return " ".join(word for word in words if word)
 
 
@@ -258,7 +258,7 @@ def type_of(kind: FieldType) -> str:
     if name is None:
         raise UsageError(f"the table has a column of type {kind.kind}, which is unknown to bkctl")
     if kind.kind in (_ENUM, _SET):
-        name += f"({','.join(text_of(each) for each in kind.elements or ())})"
+        name += f"({','.join(string_literal(each) for each in kind.elements or ())})"
     elif kind.kind in (_TIMESTAMP, _DATETIME, _TIME):
         name += _fraction(kind)
     elif kind.kind in (_FLOAT, _DOUBLE):
@@ -322,7 +322,7 @@ def _default(column: Column) -> str:
     if "\ufffd" in text and column.type.charset == "binary" and column.type.length >= 0:
         # TiDB's metadata has three bytes for each byte that is not UTF-8, which may be too many.
         text = text.encode()[: column.type.length].decode(errors="ignore")
-    return f"DEFAULT {text_of(text)}"
+    return f"DEFAULT {string_literal(text)}"
 
 
 def _is_computed(table: Table, index: Index) -> bool:
@@ -356,7 +356,7 @@ def index_definition(table: Table, index: Index) -> str:
     if index.is_invisible:
         line += " INVISIBLE" if is_in_comment else " /*!80000 INVISIBLE */"
     if index.comment:
-        line += f" COMMENT {text_of(index.comment)}"
+        line += f" COMMENT {string_literal(index.comment)}"
     if index.is_primary:
         how = "CLUSTERED" if table.is_clustered else "NONCLUSTERED"
         line += f" /*T![clustered_index] {how} */"
@@ -373,7 +373,7 @@ def _options(table: Table) -> str:
     if table.collate:
         parts.append(_for_mysql(f"COLLATE={table.collate}"))
     if table.compression:
-        parts.append(f"COMPRESSION={text_of(table.compression)}")
+        parts.append(f"COMPRESSION={string_literal(table.compression)}")
     if table.auto_inc_id > 1:
         parts.append(f"AUTO_INCREMENT={table.auto_inc_id}")
     if table.auto_id_cache:
@@ -385,7 +385,7 @@ def _options(table: Table) -> str:
     if table.pre_split_regions:
         parts.append(f"/*T! PRE_SPLIT_REGIONS={table.pre_split_regions} */")
     if table.comment:
-        parts.append(f"COMMENT={text_of(table.comment)}")
+        parts.append(f"COMMENT={string_literal(table.comment)}")
     if table.temp_table_type == _GLOBAL_TEMPORARY:
         parts.append("ON COMMIT DELETE ROWS")
     parts += [_placement(table.policy), _ttl(table.ttl) if table.ttl else ""]
@@ -405,7 +405,7 @@ def _ttl(ttl: TimeToLive) -> str:
         f"TTL_ENABLE='{'ON' if ttl.enable else 'OFF'}'",
     ]
     if ttl.job_interval:
-        parts.append(f"TTL_JOB_INTERVAL={text_of(ttl.job_interval)}")
+        parts.append(f"TTL_JOB_INTERVAL={string_literal(ttl.job_interval)}")
     return " ".join(conditional("T![ttl]", part) for part in parts)
 
 
@@ -449,5 +449,5 @@ def _definition(kind: int, each: PartitionDefinition) -> str:
         values = (f"({', '.join(row)})" if len(row) > 1 else "".join(row) for row in rows)
         line += f" VALUES IN ({', '.join(values)})"
     if each.comment:
-        line += f" COMMENT {text_of(each.comment)}"
+        line += f" COMMENT {string_literal(each.comment)}"
     return line + (f" {_placement(each.policy)}" if each.policy else "")

@@ -159,7 +159,7 @@ class SchemaReader:
         for database in self.databases:
             self._read_counters_in(database.id)
 
-    def as_br_has_it(self, table: TableInfo) -> Document:
+    def table_info_with_counters(self, table: TableInfo) -> Document:
         """Return the TableInfo as br writes it: with ID counters, and only with public indexes."""
         first_database = _integer(table.document, "old_schema_id")
         if first_database:  # TiDB can keep counting there after that database was dropped.

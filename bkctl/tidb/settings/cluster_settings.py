@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Raw, Struct, field
 
 from bkctl.errors import CorruptionError
-from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC
 from bkctl.tidb.settings.placement_policies import PlacementPolicy
@@ -204,7 +204,7 @@ def _add_table(
             use = PolicyUse(names[each.id], (each.id,), is_partition=True)
             settings.policy_uses.setdefault(each.policy_ref_info.id, []).append(use)
     if (replica := own.tiflash_replica) is not None and replica.count:
-        labels = ", ".join(map(text_of, replica.location_labels or ()))
+        labels = ", ".join(map(string_literal, replica.location_labels or ()))
         wanted = f"{replica.count} LOCATION LABELS {labels}" if labels else replica.count
         # TiDB ignores a statement that sets the count that the table already has. Setting 0 also
         # clears the flag that marks the replica as available for queries.
@@ -213,7 +213,7 @@ def _add_table(
     clauses = {each.id: f" PARTITION {quoted(each.name)}" for each in table.partitions}
     for physical_id in table.physical_ids:
         if physical_id in attributes:
-            text = text_of(attributes[physical_id].text)
+            text = string_literal(attributes[physical_id].text)
             statement = f"{alter}{clauses.get(physical_id, '')} ATTRIBUTES={text};"
             settings.attributes.append(Statements(names[physical_id], (statement,)))
     # TiDB 8.5 records the old database in `old_schema_id` but does not read that field. For a

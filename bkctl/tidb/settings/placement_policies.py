@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec import Struct, structs
 
 from bkctl.codec.memcomparable import encode
-from bkctl.tidb.schema.ddl import quoted, text_of
+from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Name
 from bkctl.tidb.tablecodec import table_prefix
 
@@ -57,7 +57,7 @@ class PlacementPolicy(Struct, frozen=True):
     def alter_statement(self) -> str:
         """Return a statement that changes nothing but makes TiDB send the rules to PD again."""
         options = [
-            f"{option.upper()}={text_of(value) if isinstance(value, str) else value}"
+            f"{option.upper()}={string_literal(value) if isinstance(value, str) else value}"
             for option, value in structs.asdict(self).items()
             if value and option not in ("id", "name", "state")
         ]

@@ -34,13 +34,13 @@ TINY, SHORT, LONG, FLOAT, DOUBLE, TIMESTAMP, LONGLONG, INT24 = 1, 2, 3, 4, 5, 7,
 DATE, TIME, DATETIME, YEAR, BIT = 10, 11, 12, 13, 16
 VECTOR, JSON, DECIMAL, ENUM, SET = 225, 245, 246, 247, 248
 
-WHOLE = frozenset({TINY, SHORT, LONG, LONGLONG, INT24})
+INTEGER_TYPES = frozenset({TINY, SHORT, LONG, LONGLONG, INT24})
 REALS = frozenset({FLOAT, DOUBLE})
 MOMENTS = frozenset({DATE, DATETIME, TIMESTAMP})
 TEXTS = frozenset({15, 249, 250, 251, 252, 253, 254})
 """The string and blob types, whose bytes are stored unchanged."""
 
-NUMBERS = WHOLE | REALS | {DECIMAL, YEAR}
+NUMBERS = INTEGER_TYPES | REALS | {DECIMAL, YEAR}
 """The types whose values are written without quotes."""
 
 _FEW = 1 << 12
@@ -80,7 +80,7 @@ class Moments(Struct, frozen=True):
 _MONTHS = np.array([0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 0], np.int64)
 
 
-def whole_numbers(column: Column, values: ByteStrings) -> I64 | U64:
+def decode_integers(column: Column, values: ByteStrings) -> I64 | U64:
     """Decode an integer column as signed or unsigned, according to its type.
 
     Out-of-range values, which a change of the column's type can leave, are returned as SQL shows
@@ -147,8 +147,8 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
     Raise DamagedRowError for a corrupt value, and CorruptionError for an unknown column type.
     """
     kind = column.type
-    if kind.kind in WHOLE:
-        return _of_numbers(whole_numbers(column, values))
+    if kind.kind in INTEGER_TYPES:
+        return _of_numbers(decode_integers(column, values))
     if kind.kind == YEAR:
         return _lines(digits(signed(values), 4), 4)
     if kind.kind in REALS:

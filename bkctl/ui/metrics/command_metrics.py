@@ -15,7 +15,7 @@ from msgspec import Struct
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from bkctl.process.events import Listener
-from bkctl.ui.metrics.metrics_file import Samples, continued
+from bkctl.ui.metrics.metrics_file import Samples, render_accumulated
 
 PREFIX = "bkctl_"
 _LAST_SUCCESS = "last_success_"
@@ -64,7 +64,7 @@ class CommandMetrics(Listener):
                 for labels in self._labels(family, before):
                     # Keep the series of earlier runs, even if this run did not update them.
                     self._metrics[family.name].labels(**labels)
-        return continued(self._registry, before, self._exposed_name, self._is_kept)
+        return render_accumulated(self._registry, before, self._exposed_name, self._is_kept)
 
     def _usable(self, before: Samples) -> Samples:
         """Return the previous samples without histograms whose buckets differ from today's."""

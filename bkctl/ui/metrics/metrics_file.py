@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.process.files.replacing import check_replaceable, replace_file
-from bkctl.process.shortage import reason_of
+from bkctl.process.shortage import os_error_reason
 
 # A metrics file written by bkctl has about 20 kB.
 _MAX_BYTES = 4 << 20
@@ -35,7 +35,9 @@ def check_metrics_file(path: Path) -> None:
     try:
         check_replaceable(path)
     except OSError as e:
-        raise UsageError(f"--metrics-file {path}: cannot be written ({reason_of(e)})") from None
+        raise UsageError(
+            f"--metrics-file {path}: cannot be written ({os_error_reason(e)})"
+        ) from None
 
 
 def read_samples(path: Path) -> Samples:
@@ -67,7 +69,7 @@ def read_samples(path: Path) -> Samples:
     return samples
 
 
-def series_of_others(path: Path, prefix: str) -> bytes:
+def read_other_commands_series(path: Path, prefix: str) -> bytes:
     """Return the file's lines for bkctl metrics whose names do not start with `prefix`.
 
     These belong to other commands. Call this only after `read_samples` has validated the file.
@@ -90,7 +92,7 @@ def write_metrics(path: Path, data: bytes) -> None:
     replace_file(path, data, _MODE)
 
 
-def continued(
+def render_accumulated(
     run: CollectorRegistry,
     before: Samples,
     exposed_name: Callable[[str], str],

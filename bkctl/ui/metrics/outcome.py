@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-FAILURES_TOLD = 100
+MAX_REPORTED_FAILURES = 100
 
 
 class Failure(Struct, frozen=True):

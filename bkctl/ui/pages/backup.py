@@ -9,7 +9,7 @@ from bkctl.repository.backupmeta.key_set import KeyRange
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import Bar, BarSpan, ChartColumn
 from bkctl.ui.pages.timeline import Timeline
-from bkctl.ui.reports.backups import facts_of, shown_keys
+from bkctl.ui.reports.backups import backup_properties, shown_keys
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import with_names
 
@@ -41,7 +41,7 @@ def backup_page(details: BackupDetails, url: str, now: float) -> str:
             html.section("Throughput", *_speed(details)),
             html.section("By column family", html.bars(_shares(families))),
             html.section("By Region, largest first", *_regions(details)),
-            html.section("Details", html.facts(facts_of(details, now))),
+            html.section("Details", html.facts(backup_properties(details, now))),
         ],
         now,
         state=details.summary.state.value,

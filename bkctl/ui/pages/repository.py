@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from bkctl.repository.catalog.summary import BackupState
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import ChartColumn
-from bkctl.ui.pages.timeline import Timeline, day_of
-from bkctl.ui.reports.catalogs import troubles_of
+from bkctl.ui.pages.timeline import Timeline, format_end_date
+from bkctl.ui.reports.catalogs import describe_problems
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def _troubles(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
     troubles = [
         f"{node.backup.name}: {'; '.join([node.backup.state.value, *problems])}"
         for node, _ in found
-        if (problems := [*troubles_of(node), *_describe_dependents(node)])
+        if (problems := [*describe_problems(node), *_describe_dependents(node)])
     ]
     yield from troubles[-_MAX_TROUBLES:]
     if len(troubles) > _MAX_TROUBLES:
@@ -110,7 +110,7 @@ def _sizes(catalog: Catalog) -> str:
         for backup in backups
     ]
     meanings = (("", "full"), ("pale", "incremental"))
-    ends = [day_of(backup) for backup in (backups[0], backups[-1])]
+    ends = [format_end_date(backup) for backup in (backups[0], backups[-1])]
     return html.columns(columns, format_size(most), ends) + html.legend(meanings)
 
 

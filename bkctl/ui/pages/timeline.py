@@ -43,7 +43,7 @@ class Timeline:
         look = {BackupState.COMPLETE: "", BackupState.DAMAGED: "bad"}.get(backup.state, "pale")
         return Bar(
             backup.name,
-            " · ".join([part for part in (window_of(backup), *notes) if part]),
+            " · ".join([part for part in (format_time_range(backup), *notes) if part]),
             (BarSpan(start, end, look),) if facts.end_ts else (),
             format_size(facts.size) if facts.files else backup.state.value,
             format_count(facts.total_kvs, "record") if facts.files else "",
@@ -55,7 +55,7 @@ class Timeline:
         return (physical_ms(ts or 0) - self._first) / span if span else 0.0
 
 
-def window_of(backup: BackupSummary) -> str:
+def format_time_range(backup: BackupSummary) -> str:
     """Format a backup's time range to the minute, or return its kind if it has no timestamps."""
     facts = backup.facts
     if not facts.end_ts:
@@ -67,7 +67,7 @@ def window_of(backup: BackupSummary) -> str:
     return f"{since} to {end[_YEAR:] if since[:_YEAR] == end[:_YEAR] else end}"
 
 
-def day_of(backup: BackupSummary) -> str:
+def format_end_date(backup: BackupSummary) -> str:
     """Format the date of a backup's end timestamp, or return "" if it has none."""
     end_ts = backup.facts.end_ts
     return f"{to_datetime(end_ts):%d %b %Y}" if end_ts else ""

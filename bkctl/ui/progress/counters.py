@@ -10,7 +10,7 @@ from bkctl.process.events import JobRange
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 
-class RangeInWork(Struct):
+class ActiveRange(Struct):
     """The range that a worker is processing, with the pairs and bytes it has written so far."""
 
     backup_range: JobRange
@@ -26,7 +26,7 @@ class ProgressCounters:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self.workers: dict[int, RangeInWork] = {}
+        self.workers: dict[int, ActiveRange] = {}
         self.started(0, None)
 
     def started(self, total_ranges: int, approximate_keys: int | None) -> None:
@@ -39,7 +39,7 @@ class ProgressCounters:
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
         """Record that a worker has started a range."""
-        self.workers[worker] = RangeInWork(backup_range)
+        self.workers[worker] = ActiveRange(backup_range)
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
         """Record how many pairs and bytes of its current range a worker has written so far."""
@@ -56,7 +56,7 @@ class ProgressCounters:
     def range_failed(self, worker: int, backup_range: JobRange) -> None:
         """Record that a range failed, and discard its partial counts."""
         self.failed += 1
-        self._count_finished_keys(RangeInWork(backup_range))
+        self._count_finished_keys(ActiveRange(backup_range))
         work = self.workers.get(worker)
         if work is not None and work.backup_range == backup_range:
             del self.workers[worker]
@@ -98,7 +98,7 @@ class ProgressCounters:
             fraction = min(1.0, passed / self._approximate_keys)
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
-    def in_words(self, *, finished: bool = False) -> str:
+    def format_summary(self, *, finished: bool = False) -> str:
         """Format the progress as one line, ending with the time left or, if finished, taken."""
         parts = [
             f"{format_count(self.done)}/{format_count(self.total, 'range')}",
@@ -115,14 +115,14 @@ class ProgressCounters:
             parts.append(f"{format_duration(left)} left")
         return ", ".join(parts)
 
-    def _active_ranges(self) -> list[RangeInWork]:
+    def _active_ranges(self) -> list[ActiveRange]:
         # Copy the list, because a display may read it from another thread.
         return list(self.workers.values())
 
-    def _count_finished_keys(self, work: RangeInWork | None) -> None:
+    def _count_finished_keys(self, work: ActiveRange | None) -> None:
         if work is not None:
             self._passed_keys += work.backup_range.region.approximate_keys or 0
 
 
-def _keys_passed(work: RangeInWork) -> int:
+def _keys_passed(work: ActiveRange) -> int:
     return min(work.kvs, work.backup_range.region.approximate_keys or 0)

@@ -61,7 +61,7 @@ class JsonListener(PeriodicListener):
         left = tally.seconds_left
         log.detail(
             "progress",
-            tally.in_words(finished=finished),
+            tally.format_summary(finished=finished),
             ranges_total=tally.total,
             ranges_done=tally.done,
             ranges_failed=tally.failed,

@@ -51,7 +51,7 @@ class QuietStream:
             self._stream.flush()
 
 
-class OnlyRecorded(QuietStream):
+class LogFileOnlyStream(QuietStream):
     """A stream whose lines go only to the log file, for use alongside a live display."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from typing import TextIO
 from bkctl.errors import UsageError
 from bkctl.process.events import JobRange, Listener, Listeners
 from bkctl.ui.progress.json_progress import JsonListener
-from bkctl.ui.progress.lines import OnlyRecorded, QuietStream, failure_line
+from bkctl.ui.progress.lines import LogFileOnlyStream, QuietStream, failure_line
 from bkctl.ui.progress.periodic import PeriodicListener
 from bkctl.ui.terminal import log, quiet
 
@@ -53,7 +53,7 @@ def make_listener(
         from bkctl.ui.progress.live import RichListener
 
         live = RichListener(QuietStream(stream), clock, says_why=says_why)
-        recorded = PlainListener(OnlyRecorded(), clock, says_why=says_why)
+        recorded = PlainListener(LogFileOnlyStream(), clock, says_why=says_why)
         return Listeners(live, recorded) if log.is_kept() else live
     return PlainListener(QuietStream(stream), clock, says_why=says_why)
 
@@ -73,7 +73,7 @@ class PlainListener(PeriodicListener):
         self._stream, self._says_why = stream, says_why
 
     def tell(self, *, finished: bool = False) -> None:
-        self._stream.line(self.tally.in_words(finished=finished))
+        self._stream.line(self.tally.format_summary(finished=finished))
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         self._stream.line(failure_line(backup_range, kind, message if self._says_why else ""))

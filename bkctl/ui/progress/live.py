@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from bkctl.process.events import DoneRange, JobRange, Listener
-from bkctl.ui.progress.counters import ProgressCounters, RangeInWork
+from bkctl.ui.progress.counters import ActiveRange, ProgressCounters
 from bkctl.ui.progress.lines import QuietStream, failure_line
 from bkctl.ui.terminal.human import format_count, format_duration, format_size
 from bkctl.ui.terminal.keys import describe_key, shorten_middle
@@ -107,7 +107,7 @@ class RichListener(Listener):
         return line
 
 
-def _worker_line(number: int, work: RangeInWork) -> Text:
+def _worker_line(number: int, work: ActiveRange) -> Text:
     start = describe_key(work.backup_range.raw_start_key, "(start)")
     return Text(
         f"worker {number}: region {work.backup_range.region.id} from "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.repository.backup_dir.report import KeyRange
-from bkctl.repository.backupmeta.br_compat import reader_of
+from bkctl.repository.backupmeta.br_compat import describe_br_reader
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
 from bkctl.ui.terminal import redaction
@@ -139,7 +139,7 @@ def print_details(page: Page, details: BackupDetails, now: float) -> None:
     """Print the details of one backup; `now` is in Unix seconds."""
     backup, meta = details.summary, details.meta
     page.line(f"{page.bold(backup.name)}: {backup.state.value}")
-    for name, text in facts_of(details, now):
+    for name, text in backup_properties(details, now):
         page.line(f"  {name:<9}{text}")
     if meta is not None and details.families:
         page.line("")
@@ -176,7 +176,7 @@ def _known_through(backup: BackupSummary) -> Iterator[tuple[str, str]]:
         )
 
 
-def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
+def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
     """Yield a backup's properties as (label, text) pairs; `now` is in Unix seconds."""
     backup, facts, meta = details.summary, details.summary.facts, details.meta
     if backup.remark:
@@ -193,7 +193,7 @@ def facts_of(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
         yield "mode", facts.mode
     if meta is not None:
         is_encrypted = any(file.cipher_iv for file in meta.files)
-        reader = reader_of(
+        reader = describe_br_reader(
             facts.layout, meta.api_version, is_encrypted=is_encrypted, least=facts.least_br
         )
         yield "br", f"{facts.layout} ({reader})"

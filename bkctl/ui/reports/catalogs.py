@@ -146,10 +146,10 @@ def _remarks(node: ChainNode) -> Iterator[str]:
             yield f"{describe_window(backup)} (TSO {facts.end_ts})"
     if facts.br_tables is not None or facts.tables:
         yield redaction.text(facts.scope.describe())
-    yield from troubles_of(node)
+    yield from describe_problems(node)
 
 
-def troubles_of(node: ChainNode) -> Iterator[str]:
+def describe_problems(node: ChainNode) -> Iterator[str]:
     """Yield notes on a backup's problems, such as being unfinished or missing its base."""
     backup = node.backup
     if backup.state is BackupState.UNFINISHED and backup.claimed_by:

@@ -237,10 +237,10 @@ def print_replica_statuses(
         for name, get_value in numbers
     )
     print_columns(page, columns, [each.trouble for each in replica_statuses])
-    page.line(replicas_in_short(replica_statuses))
+    page.line(summarize_replicas(replica_statuses))
 
 
-def replicas_in_short(replica_statuses: Sequence[ReplicaStatus]) -> str:
+def summarize_replicas(replica_statuses: Sequence[ReplicaStatus]) -> str:
     """Return a one-line summary of the applied Raft log entries and the replicas' completeness."""
     entries = sum(each.entries for each in replica_statuses)
     above = sum(each.above for each in replica_statuses)

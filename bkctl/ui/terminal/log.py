@@ -6,7 +6,7 @@
 
 The JSON format has one object per line, with `time` (RFC 3339, UTC), `level` (info, warning or
 error), `event` (a stable name to search for), `message` and the event's own fields. A closed or
-full stderr is ignored. After `keep_in`, every line is also appended to a log file, with the time
+full stderr is ignored. After `set_log_file`, every line is also appended to a log file, with the time
 added to text lines:
 
     2026-11-23T01:15:00.123Z bkctl: warning: the region map leaves 2 gaps that no region covers
@@ -50,7 +50,7 @@ def use(log_format: LogFormat) -> None:
     _CurrentLog.format = log_format
 
 
-def keep_in(path: Path | None) -> None:
+def set_log_file(path: Path | None) -> None:
     """Append all later log lines to the file at `path`, or stop doing so if it is None.
 
     A new file is accessible only to its owner. Raises UsageError if it cannot be opened.
@@ -82,7 +82,7 @@ def record(line: str) -> None:
         os.write(_CurrentLog.file, content.encode(errors="backslashreplace"))
     except OSError as e:
         path = _CurrentLog.path
-        keep_in(None)
+        set_log_file(None)
         warning("log_file", f"--log-file {path}: cannot be written any more ({e.strerror})")
 
 

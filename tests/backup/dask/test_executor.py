@@ -486,7 +486,10 @@ def test_a_key_goes_to_workers_by_tls_and_shows_nowhere(tmp_path: Path) -> None:
         (("--executor", "dask://nobody"), "is neither local nor dask://HOST:PORT"),
         (("--executor", "dask://h:1"), "--cluster is missing"),
         (("--cluster", "{file}"), "--cluster requires --executor dask://"),
-        (("--executor", "dask://h:1", "--cluster", "{file}", "--db", "x"), "--db cannot be used with"),
+        (
+            ("--executor", "dask://h:1", "--cluster", "{file}", "--db", "x"),
+            "--db cannot be used with",
+        ),
         (("--executor", "dask://h:1", "--cluster", "{file}", "--jobs", 2), "--jobs cannot be used"),
         (
             (

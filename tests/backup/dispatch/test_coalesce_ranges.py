@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.dispatch.coalesce_ranges import MAX_JOINED_SIZE, as_one, join, members_of
 from bkctl.backup.dispatch.split_ranges import Sizes
-from bkctl.backup.model.range_progress import count_whole, covers, left_of, span_of
+from bkctl.backup.model.range_progress import count_completed, covers, span_of, subtract_spans
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.store.format.manifest import LiveFile
@@ -88,7 +88,7 @@ def test_spans_may_reach_over_several_ranges(gaps: set[int], cuts: list[int]) ->
     spans = [(b"z" + key(start), b"z" + key(end)) for start, end in pairs]
     planned = {each.region.id for each in ranges}
     done = {number for pair in pairs for number in range(*pair)}
-    assert [each.region.id for each in left_of(ranges, spans)] == sorted(planned - done)
-    assert count_whole(ranges, spans) == len(planned & done)
+    assert [each.region.id for each in subtract_spans(ranges, spans)] == sorted(planned - done)
+    assert count_completed(ranges, spans) == len(planned & done)
     for span, pair in zip(spans, pairs, strict=True):
         assert covers(ranges, span) == (set(range(*pair)) <= planned)

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.backup.model.key_coverage import cover_of, share_out
+from bkctl.backup.model.key_coverage import assign_keys_to_ranges, compute_coverage
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
@@ -27,12 +27,12 @@ def test_each_key_goes_to_the_first_range_that_has_it(
     known: list[KeyRange], ranges: list[KeyRange]
 ) -> None:
     keys = KeySet.of(known)
-    assert list(share_out(keys, ranges)) == one_by_one(keys, ranges)
+    assert list(assign_keys_to_ranges(keys, ranges)) == one_by_one(keys, ranges)
 
 
 def test_a_range_gets_what_others_leave_of_it_on_both_sides() -> None:
     ranges = [KeyRange(b"c", b"d"), KeyRange(b"a", b""), KeyRange(b"", b"b")]
-    assert list(share_out(ALL_KEYS, ranges)) == [
+    assert list(assign_keys_to_ranges(ALL_KEYS, ranges)) == [
         (KeyRange(b"", b"a"), 2),
         (KeyRange(b"a", b"c"), 1),
         (KeyRange(b"c", b"d"), 0),
@@ -52,7 +52,9 @@ def test_the_work_does_not_grow_with_the_square_of_the_ranges() -> None:
             steps += 1
             return bytes.__lt__(self, other)
 
-    shares = list(share_out(keys, [KeyRange(Counted(r.start_key), r.end_key) for r in ranges]))
+    shares = list(
+        assign_keys_to_ranges(keys, [KeyRange(Counted(r.start_key), r.end_key) for r in ranges])
+    )
     assert [number for _, number in shares] == list(range(0, 40_000, 2))
     assert steps < 40_000 * 40
 
@@ -78,7 +80,7 @@ def test_what_many_regions_leave_uncovered_takes_few_steps(
         return subtract(one, other)
 
     monkeypatch.setattr(KeySet, "__sub__", counted)
-    cover = cover_of(plan, ALL_KEYS, 0, is_raw=True)
+    cover = compute_coverage(plan, ALL_KEYS, 0, is_raw=True)
     assert [each.region_id for each in cover.uncovered] == list(range(2, 201, 2))
     assert {each.reason for each in cover.uncovered} == {"leader is on store 2"}
     assert subtractions < 10

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.dispatch.lock_retry import LOCKED, Timeout
 from bkctl.backup.dispatch.range_failure import RangeFailure
-from bkctl.backup.dispatch.resolve_locks import AskCluster, LivingCluster, resolve_locks
+from bkctl.backup.dispatch.resolve_locks import AskCluster, OnlineCluster, resolve_locks
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from tests.backup.dispatch.test_lock_retry import Time
@@ -88,7 +88,7 @@ def test_another_cluster_is_asked_for_nothing(tmp_path: Path) -> None:
         cluster.lock(b"\x01", held)
         told: list[str] = []
         ask = AskCluster(
-            LivingCluster(cluster.pd_address), 5, 0, cluster.now(), told.append, lambda: False
+            OnlineCluster(cluster.pd_address), 5, 0, cluster.now(), told.append, lambda: False
         )
         (failure,) = ask(_locked(1))
         assert failure is not None

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.dispatch.resolve_locks import LivingCluster
+from bkctl.backup.dispatch.resolve_locks import OnlineCluster
 from bkctl.backup.incremental import service_safe_point as gc_hold
 from bkctl.backup.incremental.service_safe_point import HELD_SECONDS, GcHold
 from bkctl.errors import ClusterError, UsageError
@@ -28,14 +28,14 @@ def test_it_is_held_from_the_start_and_then_for_the_next_one(tmp_path: Path) -> 
     told: list[str] = []
     with Cluster(tmp_path) as cluster:
         cluster.placement.safe_point = 50
-        with GcHold(LivingCluster(cluster.pd_address), 60, told.append) as hold:
+        with GcHold(OnlineCluster(cluster.pd_address), 60, told.append) as hold:
             hold.begin(CLUSTER_ID, 100, 200)
             hold.begin(CLUSTER_ID, 100, 200)
             assert held_in(cluster) == [(99, HELD_SECONDS)]
             hold.confirm()
             hold.move_on()
         assert held_in(cluster) == [(199, 60)]
-        with GcHold(LivingCluster(cluster.pd_address), 60, told.append) as hold:
+        with GcHold(OnlineCluster(cluster.pd_address), 60, told.append) as hold:
             hold.begin(CLUSTER_ID, 0, 300)
         # Not published: the same is kept for --resume.
         assert held_in(cluster) == [(199, 60), (299, 60)]
@@ -45,7 +45,7 @@ def test_it_is_held_from_the_start_and_then_for_the_next_one(tmp_path: Path) -> 
 def test_collection_that_was_there_first_is_told(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.placement.safe_point = 100
-        living = LivingCluster(cluster.pd_address)
+        living = OnlineCluster(cluster.pd_address)
         with GcHold(living, 60, pytest.fail) as hold:
             hold.begin(CLUSTER_ID, 100, 200)  # just in time
         assert held_in(cluster) == [(100, 60)]
@@ -63,7 +63,7 @@ def test_a_store_pinned_after_the_hold_was_lost_is_refused(
     monkeypatch.setattr(gc_hold, "_MARGIN_SECONDS", HELD_SECONDS)
     with (
         Cluster(tmp_path) as cluster,
-        GcHold(LivingCluster(cluster.pd_address), 60, pytest.fail) as hold,
+        GcHold(OnlineCluster(cluster.pd_address), 60, pytest.fail) as hold,
     ):
         hold.begin(CLUSTER_ID, 100, 200)
         hold.confirm()

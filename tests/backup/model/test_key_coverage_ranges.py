@@ -53,7 +53,7 @@ def test_each_key_is_read_as_its_base_allows(
         for cell in range(first, behind)
         if number not in left_out
     }
-    covered = cover.cover_of(plan, keys_of(range(CELLS)), START, is_raw=False)
+    covered = cover.compute_coverage(plan, keys_of(range(CELLS)), START, is_raw=False)
     for cell, key in enumerate(KEYS):
         own = [
             (each.takes_all, each.is_compared)

@@ -13,7 +13,13 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.backup.dispatch.split_ranges import balance
-from bkctl.backup.model.range_progress import count_whole, finished_span, left_of, span_of, whole_of
+from bkctl.backup.model.range_progress import (
+    count_completed,
+    find_containing_range,
+    finished_span,
+    span_of,
+    subtract_spans,
+)
 from bkctl.codec import memcomparable
 from bkctl.maintain.verify.level import Level
 from bkctl.maintain.verify.verifier import Verifier
@@ -100,10 +106,12 @@ def test_what_is_left_and_what_is_done_tile_the_ranges(data: st.DataObject, is_r
     ranges = data.draw(ranges_in_order(is_raw))
     parts = balance(ranges, data.draw(files(is_raw)), 2, 1)
     done = data.draw(st.lists(st.sampled_from(parts), unique_by=span_of))
-    left = list(left_of(ranges, map(span_of, done)))
+    left = list(subtract_spans(ranges, map(span_of, done)))
     assert_tiles(ranges, sorted([*left, *done], key=span_of))
-    whole = [r for r in ranges if not any(whole_of(span_of(part), [r]) for part in left)]
-    assert count_whole(ranges, map(span_of, done)) == len(whole)
+    whole = [
+        r for r in ranges if not any(find_containing_range(span_of(part), [r]) for part in left)
+    ]
+    assert count_completed(ranges, map(span_of, done)) == len(whole)
 
 
 @settings(max_examples=rounds(30, soak=1000))

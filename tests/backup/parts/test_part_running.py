@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.backup.parts.register import is_over
+from bkctl.backup.parts.register import is_end_ts_safely_past
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
 from tests.backup.parts.test_part import begun, in_use
@@ -31,10 +31,10 @@ END_MS = END_TS >> 18
 
 
 def test_a_running_store_needs_some_seconds_more() -> None:
-    assert not is_over(END_TS, END_MS - 1, is_live=False)
-    assert is_over(END_TS, END_MS, is_live=False)
-    assert not is_over(END_TS, END_MS + 9_999, is_live=True)
-    assert is_over(END_TS, END_MS + 10_000, is_live=True)
+    assert not is_end_ts_safely_past(END_TS, END_MS - 1, is_live=False)
+    assert is_end_ts_safely_past(END_TS, END_MS, is_live=False)
+    assert not is_end_ts_safely_past(END_TS, END_MS + 9_999, is_live=True)
+    assert is_end_ts_safely_past(END_TS, END_MS + 10_000, is_live=True)
 
 
 def test_running_stores_make_a_backup(dead3: list[Path], tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from bkctl.backup.parts.quorum import Quorum
-from bkctl.backup.parts.replica_selection import Waiting, hold
+from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import AsOf, PartState, read_state
 from bkctl.cluster.raft_apply.replica_status import ReplicaStatus
 from bkctl.storage.stored import StoredObject
@@ -73,7 +73,7 @@ def take_part(folder: Folder, left: Left) -> None:
     def make(replica_statuses: tuple[ReplicaStatus, ...], decided: Mapping[int, int]) -> PartState:
         return PartState(ident, replica_statuses, decided, False, 1, "settings")
 
-    quorum = hold(candidate, make, folder, Waiting(None), allow_minority=False)
+    quorum = run_replica_selection(candidate, make, folder, Waiting(None), allow_minority=False)
     candidate.finish()
     own = quorum.number_of(ident.store_id)
     for region_id in read_of(quorum, own):

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.model.key_coverage import compute_coverage
 from bkctl.backup.plan.build_plan import CheckedPlan
-from bkctl.backup.plan.replan import Wanted, plan_and_check
+from bkctl.backup.plan.replan import PlanInput, plan_and_check
 from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
@@ -186,7 +186,7 @@ def in_turn(maps: list[RegionMap]) -> Any:
 
 
 def settled(opened: Any, maps: list[RegionMap], *, asks_pd: bool = True) -> CheckedPlan:
-    wanted = Wanted(in_turn(maps), (b"", b""), OWN, True, asks_pd, pause=lambda seconds: None)
+    wanted = PlanInput(in_turn(maps), (b"", b""), OWN, True, asks_pd, pause=lambda seconds: None)
     return plan_and_check(opened, wanted)
 
 
@@ -232,7 +232,7 @@ def _check(
     seen: Counter[str],
 ) -> None:
     refused = {each.backup_range.start_key for each in found.refused}
-    cover = cover_of(found.plan, ALL_KEYS, 0, True)
+    cover = compute_coverage(found.plan, ALL_KEYS, 0, True)
     for key in (b"", *KEYS):
         own = [
             each
@@ -321,7 +321,7 @@ def test_a_static_map_is_read_once_more_and_then_the_records_count() -> None:
         return RegionMap.build([OLD]), []
 
     opened: Any = Moving([Store(((LEFT, RIGHT), ()), is_live=False)])
-    found = plan_and_check(opened, Wanted(load, (b"", b""), OWN, True))
+    found = plan_and_check(opened, PlanInput(load, (b"", b""), OWN, True))
     assert (len(reads), found.refused, len(found.plan.ranges)) == (2, (), 2)
     assert len(found.notes) == 1
 

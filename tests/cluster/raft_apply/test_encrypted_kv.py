@@ -18,8 +18,8 @@ from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import SourceOptions
-from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from tests.store.at_rest import EncryptedStore, encrypt_store
 from tests.store.encrypted import fill, plain_bytes_in, records_of
 from tests.support.console import bkctl
@@ -76,7 +76,7 @@ def test_writes_are_read_and_last_as_rocksdb_has_them(
     assert layout.at_rest is not None
     work = tmp_path / "work"
     work.mkdir()
-    with PinnedView(plain_layout) as plain, EncryptedView(layout, work) as sealed:
+    with StoreSnapshot(plain_layout) as plain, EncryptedSnapshot(layout, work) as sealed:
         with plain.replaying() as folder:
             expected = operate(RocksKv(folder, plain.source), sst, seed)
         with sealed.replaying() as folder:

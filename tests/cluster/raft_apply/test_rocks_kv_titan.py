@@ -10,7 +10,7 @@ from bkctl.cluster.raft_apply.rocks_kv import RocksKv
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from tests.store.titan.titan_store import TitanStore
 
 
@@ -23,7 +23,7 @@ def test_ranges_with_values_in_blob_files_are_deleted(flush: bool, tmp_path: Pat
         if i == 40:
             store.flush()
     store.close(flush=flush)
-    with PinnedView(locate(tmp_path / "store")) as view:
+    with StoreSnapshot(locate(tmp_path / "store")) as view:
         with view.replaying() as folder:
             kv = RocksKv(folder, view.source)
             kv.delete("default", keys[5])

@@ -16,7 +16,7 @@ from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.store.datadir.layout import StoreLayout
 from bkctl.store.db.database import Database
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import flush_logs
 from tests.cluster.raft_log.reference_reader import read_log
 from tests.cluster.raft_log.writer import Batch, FileWriter
@@ -40,7 +40,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Unpacked:
 
 def read_kv(store: Path, work: Path) -> dict[int, ApplyState]:
     """The regions in the raft family that were not removed, once the logs are replayed."""
-    with PinnedView(StoreLayout(store / "db", store / "db", False), work) as view:
+    with StoreSnapshot(StoreLayout(store / "db", store / "db", False), work) as view:
         flush_logs(view.db_dir, view.source)
         database = Database(view.db_dir, view.source)
         try:

@@ -10,7 +10,7 @@ from bkctl.cluster.raft_log.batch_replay import Replay
 from bkctl.cluster.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.cluster.raft_log.file_scan import Walk
 from bkctl.cluster.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
-from bkctl.cluster.raft_log.region_index import RegionTable, place_of
+from bkctl.cluster.raft_log.region_index import RegionTable, pack_place
 from bkctl.codec.proto import raft_serverpb_pb2
 from tests.cluster.raft_log.reference_reader import Region, State, files, read_log
 from tests.cluster.raft_log.simulator import KEYS, Simulator
@@ -49,7 +49,7 @@ def tables_of(folder: Path) -> dict[int, RegionTable]:
         file = LogFile(file_id, path, PlainFile(path), path.stat().st_size)
         take = replay.append if file_id.queue is Queue.APPEND else replay.rewrite
         for offset, items in Walk(file, is_newest=path in newest):
-            take(items, place_of(slot, offset))
+            take(items, pack_place(slot, offset))
         file.reader.close()
     return replay.finish()
 

@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from bkctl.cluster.raft_log.region_index import HoleError, RegionTable, place_of, split_place
+from bkctl.cluster.raft_log.region_index import HoleError, RegionTable, pack_place, split_place
 
 
 def table(keep: int | None = None) -> RegionTable:
@@ -30,7 +30,7 @@ ALL = {10 + i: 1 + i // 2 for i in range(10)}
 
 
 def test_a_place_is_a_file_and_an_offset() -> None:
-    assert split_place(place_of(119, (1 << 40) - 1)) == (119, (1 << 40) - 1)
+    assert split_place(pack_place(119, (1 << 40) - 1)) == (119, (1 << 40) - 1)
 
 
 def test_entries_that_follow_are_added() -> None:

@@ -125,7 +125,10 @@ def test_the_whole_key_space_is_one_range() -> None:
         (["--region-map", "none", "--start-ts", "9", "--end-ts", "5"], "is later than --end-ts 5"),
         (["--region-map", "none", "--start-key", "62", "--end-key", "61"], "--end-key 61"),
         (["--region-map", "none", "--start-key", "6"], "--start-key: '6'"),
-        (["--region-map", "none", "--end-ts", "later"], "'--end-ts': 'later' is not a valid timestamp"),
+        (
+            ["--region-map", "none", "--end-ts", "later"],
+            "'--end-ts': 'later' is not a valid timestamp",
+        ),
         (["--region-map", "none", "--store-id", "0"], "'--store-id'"),
         (["--region-map", "none", "--key-format", "base64"], "'--key-format'"),
         (["--region-map", "none", "--recovery", "hope"], "'--recovery'"),

@@ -218,6 +218,8 @@ def test_a_key_file_that_others_may_read_draws_a_warning(
         key_file,
     )
     assert done.code == 0, done.stderr
-    warned = f"bkctl: warning: --crypter.key-file {key_file}: other users may read or change the file"
+    warned = (
+        f"bkctl: warning: --crypter.key-file {key_file}: other users may read or change the file"
+    )
     assert (warned in done.stderr) == warns
     assert ("key" in done.stderr) == warns

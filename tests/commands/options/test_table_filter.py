@@ -210,7 +210,10 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("ranges", "--start-key", "shop.none"), "--start-key: 'shop.none' is not a key of any known table"),
+        (
+            ("ranges", "--start-key", "shop.none"),
+            "--start-key: 'shop.none' is not a key of any known table",
+        ),
         (
             ("ranges", "--start-key", "shop.Sales", "--redact", "--end-key", "shop.none"),
             "key: ? is",
@@ -221,7 +224,10 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
             ("ranges", "--start-key", "shop.Sales", "--keyspace", "1"),
             "cannot be resolved in a keyspace",
         ),
-        (("backup", "--start-key", "shop.none"), "--start-key: 'shop.none' is not a key of any known table"),
+        (
+            ("backup", "--start-key", "shop.none"),
+            "--start-key: 'shop.none' is not a key of any known table",
+        ),
         (
             ("backup", "--start-key", "shop.Sales", "--part", "--name", "b"),
             "--part does not support table names",

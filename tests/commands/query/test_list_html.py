@@ -18,7 +18,7 @@ from bkctl.codec.tso import compose
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.pins_tags import Marks, change_marks
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
-from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
+from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.storage.local import LocalStorage
 from tests.repository.catalog.test_listing import report
@@ -95,7 +95,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
             for cf in ("default", "write")
         )
         save(backup_dir, folder, *(file.name for file in files))
-        slow = SlowRange(7, ROW, b"", 3, Took(2.5, 0.5), 10, 900)
+        slow = SlowRange(7, ROW, b"", 3, RangeTimings(2.5, 0.5), 10, 900)
         told = structs.replace(
             report(name, start_ts, end_ts),
             ranges=RangeCounts(30, 30, 0, 0),

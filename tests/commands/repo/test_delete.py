@@ -58,7 +58,9 @@ def test_a_damaged_backup_goes_without_a_warning(repository: Path) -> None:
 def test_a_refusal_is_one_line_and_removes_nothing(repository: Path, tmp_path: Path) -> None:
     refused = bkctl("delete", "left", "full", "--storage", repository)
     assert (refused.code, refused.stderr.count("\n")) == (2, 1)
-    assert "depends on full. To delete dependent backups too, add --with-dependents" in refused.stderr
+    assert (
+        "depends on full. To delete dependent backups too, add --with-dependents" in refused.stderr
+    )
     assert there(repository) == {"full", "incr", "left"}
     assert bkctl("delete", "--storage", repository).code == 2
     assert bkctl("delete", "x", "--storage", tmp_path / "nowhere").code == 1

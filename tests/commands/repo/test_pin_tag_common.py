@@ -68,7 +68,10 @@ def test_too_many_tags_of_one_backup_change_none(repository: Path) -> None:
     tags = [f"--set={number}" for number in range(32)]
     assert bkctl("tag", "full3", *tags, *at).code == 0
     run = bkctl("tag", "full2", "full3", "--add", "one-more", *at)
-    assert (run.code, "full3: cannot add the tags: the backup would have more than 32" in run.stderr) == (2, True)
+    assert (
+        run.code,
+        "full3: cannot add the tags: the backup would have more than 32" in run.stderr,
+    ) == (2, True)
     assert not (repository / "full2" / "tags.json").exists()
 
 

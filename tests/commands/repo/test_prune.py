@@ -98,7 +98,10 @@ def test_what_is_told_is_done(repository: Path) -> None:
         ((), "without a retention rule; specify --keep-last"),
         (("--keep-last", 0), "--keep-last"),
         (("--keep-within", "30"), "--keep-within: '30' is not a valid duration; write 30d"),
-        (("--keep-last", 1, "--leftovers-after", "x"), "--leftovers-after: 'x' is not a valid duration"),
+        (
+            ("--keep-last", 1, "--leftovers-after", "x"),
+            "--leftovers-after: 'x' is not a valid duration",
+        ),
     ],
 )
 def test_bad_options(repository: Path, args: tuple[object, ...], message: str) -> None:

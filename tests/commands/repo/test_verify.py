@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from bkctl.backup import pipeline as taking
-from bkctl.backup.incremental.timestamp_eligibility import Proof
+from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from examples.make_store import END_TS, MID_TS
 from examples.tikv_store import TikvStore
 from tests.conftest import SampleStore
@@ -226,7 +226,11 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Its backups go by timestamps alone, as earlier releases did, and so can be wrong.
-    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", lambda base, stores, doubt: Proof(base.there))
+    monkeypatch.setattr(
+        taking,
+        "find_timestamp_eligible_keys",
+        lambda base, stores, doubt: TimestampEligibility(base.there),
+    )
     chain = Chain(tmp_path)
     for key in (b"deleted", b"kept"):
         chain.commit(key, 10)

@@ -114,7 +114,10 @@ def test_a_clock_that_is_behind_costs_no_commits(tmp_path: Path) -> None:
         (("--storage", "a", "--raw"), "--raw does not apply to an export from backups (--storage)"),
         (("--storage", "a", "x", "--at", "5"), "NAME and --at cannot be used together"),
         (("--storage", "a", "--time-zone", "Nowhere"), "--time-zone 'Nowhere': unknown time zone"),
-        (("--storage", "a", "--compression", "snappy"), "--compression snappy requires --format parquet"),
+        (
+            ("--storage", "a", "--compression", "snappy"),
+            "--compression snappy requires --format parquet",
+        ),
     ],
 )
 def test_what_makes_no_sense_is_refused(tmp_path: Path, args: tuple[str, ...], told: str) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError
-from bkctl.maintain.check.file import HashingReader, PairCheck, pairs_of
+from bkctl.maintain.check.file import HashingReader, PairCheck, group_files_by_range
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.storage.local import LocalStorage
 from tests.maintain.check.test_metadata import overwrite
@@ -275,7 +275,7 @@ def test_two_files_of_a_family_over_one_range_are_both_checked(made: MadeBackup)
     for _ in range(2):
         made.add("write", [put(b"a", 10, None)])
         made.add("default", [(versioned_key(b"a", 5), LONG)])
-    assert [len(pair) for pair in pairs_of(made.files, is_raw=False)] == [2, 2]
+    assert [len(pair) for pair in group_files_by_range(made.files, is_raw=False)] == [2, 2]
     assert told(made) == []
 
 
@@ -306,7 +306,7 @@ def test_a_bit_flipped_anywhere_in_a_file_is_found_by_its_content_alone(tmp_path
     backup(store, tmp_path, end_ts=440000000001000000, name="b", sst_max_size=50_000)
     backup_dir = existing(tmp_path, "b")
     pairs = sorted(
-        pairs_of(files_of(tmp_path, "b"), is_raw=False),
+        group_files_by_range(files_of(tmp_path, "b"), is_raw=False),
         key=lambda pair: sum(file.size for file in pair),
     )
     pair = list(next(pair for pair in pairs if len(pair) == 2))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from bkctl import __version__
 from bkctl.errors import UsageError
-from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.check.metadata import check_metadata
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange, decode_meta, encode_meta
 from examples.make_store import MID_TS
@@ -26,7 +26,7 @@ END = 1 << 62
 
 
 def told(backup_dir: BackupDir) -> list[str]:
-    return [str(finding) for finding in check_description(backup_dir).findings]
+    return [str(finding) for finding in check_metadata(backup_dir).findings]
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def forget_hash(folder: Path) -> None:
 
 
 def test_a_backup_just_taken_has_nothing_wrong(taken: Path) -> None:
-    description = check_description(of(taken))
+    description = check_metadata(of(taken))
     assert description.findings == ()
     assert description.meta is not None
     assert description.report is not None
@@ -72,17 +72,17 @@ def test_a_backup_just_taken_has_nothing_wrong(taken: Path) -> None:
 
 
 def test_a_backup_of_br_is_whole_without_report_and_lock() -> None:
-    description = check_description(existing(require_shared(), "br-raw-v5.2.1"))
+    description = check_metadata(existing(require_shared(), "br-raw-v5.2.1"))
     assert description.findings == ()
     assert description.report is None
 
 
 def test_what_is_no_backup_is_a_usage_error(made: MadeBackup) -> None:
     with pytest.raises(UsageError, match="does not exist"):
-        check_description(existing(made.repository, "none"))
+        check_metadata(existing(made.repository, "none"))
     made.add("write", [put(b"a", 10)])
     with pytest.raises(UsageError, match="unfinished"):
-        check_description(made.backup_dir)
+        check_metadata(made.backup_dir)
 
 
 def test_missing_unknown_and_cut_files_are_each_named(taken: Path) -> None:
@@ -99,7 +99,7 @@ def test_missing_unknown_and_cut_files_are_each_named(taken: Path) -> None:
             f"{names[1]}: has {size - 1} bytes, backupmeta says {size}",
         ]
     )
-    assert check_description(of(taken)).extra_files == ("stray.sst",)
+    assert check_metadata(of(taken)).extra_files == ("stray.sst",)
 
 
 def test_a_size_that_was_not_recorded_is_not_compared(made: MadeBackup) -> None:
@@ -170,7 +170,7 @@ def test_figures_that_the_report_contradicts_are_all_told(taken: Path) -> None:
     findings = told(of(taken))
     for name in ("cluster_id", "end_ts", "files", "total_kvs", "total_bytes", "crc64xor", "size"):
         assert any(text.startswith(f"backupmeta: {name} is ") for text in findings), name
-    assert len(check_description(of(taken)).extra_files) == 1
+    assert len(check_metadata(of(taken)).extra_files) == 1
 
 
 def test_a_report_of_a_run_that_failed_contradicts_a_backup(taken: Path) -> None:

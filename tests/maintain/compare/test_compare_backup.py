@@ -18,7 +18,7 @@ from bkctl.maintain.compare.compare_backup import (
 )
 from bkctl.maintain.compare.difference_counts import KeyDifference
 from bkctl.maintain.compare.differences import NOT_EQUAL, NOT_IN_BACKUP, NOT_IN_STORE
-from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, segments_of
+from bkctl.maintain.compare.segments import ComparedRange, SnapshotSpec, split_into_segments
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
@@ -188,7 +188,7 @@ def test_segments_are_cut_where_ranges_or_files_begin_and_end() -> None:
     values = file_of(b"b", b"d", "default")
     high = file_of(b"x", b"", "write")
     other = file_of(b"", b"", "lock")
-    assert segments_of(
+    assert split_into_segments(
         [(b"a", b"c"), (b"e", b"f")], [high, low, values, other], ("write", "default")
     ) == [
         ComparedRange(b"a", b"b", ()),
@@ -197,8 +197,8 @@ def test_segments_are_cut_where_ranges_or_files_begin_and_end() -> None:
         ComparedRange(b"e", b"f", ()),
         ComparedRange(b"x", b"", (high,)),
     ]
-    assert segments_of([], [], ("write",)) == []
-    assert segments_of([(b"", b"")], [], ("write",)) == [ComparedRange(b"", b"", ())]
+    assert split_into_segments([], [], ("write",)) == []
+    assert split_into_segments([(b"", b"")], [], ("write",)) == [ComparedRange(b"", b"", ())]
 
 
 bounds = st.binary(max_size=2)
@@ -211,7 +211,7 @@ def test_a_key_is_in_one_segment_exactly_if_some_range_has_it(
     ranges = [(start, end) for start, end in ranges if not end or start < end]
     found = [
         segment
-        for segment in segments_of(ranges, [], ("write",))
+        for segment in split_into_segments(ranges, [], ("write",))
         if segment.start_key <= raw_key and (not segment.end_key or raw_key < segment.end_key)
     ]
     is_in = any(start <= raw_key and (not end or raw_key < end) for start, end in ranges)

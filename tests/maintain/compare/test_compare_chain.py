@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from bkctl.backup import pipeline as taking
-from bkctl.backup.incremental.timestamp_eligibility import Proof
+from bkctl.backup.incremental.timestamp_eligibility import TimestampEligibility
 from bkctl.codec.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
@@ -41,7 +41,11 @@ def edit_report(folder: Path, changes: dict[str, Any]) -> None:
 @pytest.fixture
 def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
     """One whose backups go by timestamps alone, as earlier releases did, and so can be wrong."""
-    monkeypatch.setattr(taking, "find_timestamp_eligible_keys", lambda base, stores, doubt: Proof(base.there))
+    monkeypatch.setattr(
+        taking,
+        "find_timestamp_eligible_keys",
+        lambda base, stores, doubt: TimestampEligibility(base.there),
+    )
     return Chain(tmp_path)
 
 

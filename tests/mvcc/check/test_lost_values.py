@@ -11,7 +11,7 @@ from bkctl.mvcc.check.lost_values import LostValues, find_lost_values
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from tests.store.titan.titan_store import TitanStore
 
 
@@ -41,7 +41,7 @@ def test_each_value_is_read_once_however_many_are_lost(
         return scan_columns(self, family, *bounds, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Database, "scan_columns", counted)
-    with PinnedView(locate(tmp_path / "store"), salvages=True) as view:
+    with StoreSnapshot(locate(tmp_path / "store"), salvages=True) as view:
         asked = LostValues(view.db_dir, view.source, ((DATA_PREFIX, DATA_END),), (), 20)
         found = [keys for batch in find_lost_values(asked) for keys in batch]
     assert found == [(key(a), key(b) + b"\0") for a, b in ((0, 99), (177, 177), (250, 250))]

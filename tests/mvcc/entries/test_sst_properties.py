@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries import sst_properties as table_notes
-from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
+from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
 from bkctl.mvcc.format.keys import MAX_TS, versioned_key
 
 _Record = tuple[bytes, bytes]
@@ -32,7 +32,7 @@ def test_notes_do_not_depend_on_the_pieces(seed: int, monkeypatch: pytest.Monkey
     monkeypatch.setattr(table_notes, "_RECORDS_STEP", 9)
     found = _records(draw)
     pairs = [(versioned_key(key, ts), value) for key, ts, value in found]
-    sizes, versions = SizeNotes(), VersionNotes()
+    sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
     start = 0
     while start < len(pairs):
         piece = pairs[start : start + draw.randint(1, 40)]

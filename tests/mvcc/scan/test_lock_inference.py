@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.codec.varint import encode_uvarint, encode_zigzag
 from bkctl.mvcc.format.keys import TS_SIZE, versioned_key
-from bkctl.mvcc.scan.lock_inference import End, presume_end
+from bkctl.mvcc.scan.lock_inference import End, infer_txn_outcome
 
 START = 100
 
@@ -47,7 +47,7 @@ def end_of(
     def home(key: bytes) -> Any:
         return None if missing and key == missing else store
 
-    return presume_end(b"p", START, home, lambda key, ts: (ends or {}).get(key))
+    return infer_txn_outcome(b"p", START, home, lambda key, ts: (ends or {}).get(key))
 
 
 ASYNC = lock(min_commit_ts=120, secondaries=(b"s", b"t"))

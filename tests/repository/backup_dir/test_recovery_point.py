@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, Through
+from bkctl.repository.backup_dir.recovery_point import NOT_COMPLETE, RecoveryPoints
 from bkctl.repository.backupmeta.key_set import CoveredKeys, KeyRange, KeySet
 
 CELLS = [KeyRange(*bounds) for bounds in pairwise((b"", b"b", b"c", b"cc", b"d", b"x", b""))]
@@ -49,7 +49,7 @@ def after(before: int, how: tuple[int, int | None, bool] | None) -> int:
     return (through or 0) if before >= needs else 0
 
 
-def of_keys(through: Through) -> list[int]:
+def of_keys(through: RecoveryPoints) -> list[int]:
     return [through.least(KeySet.of([KeyRange(key, key + b"\0")])) for key in KEYS]
 
 
@@ -71,7 +71,7 @@ def test_a_chain_is_complete_through_what_each_of_its_keys_is(
 
 @given(st.lists(st.tuples(st.sampled_from(TIMES), st.sets(st.sampled_from(CELLS))), max_size=6))
 def test_of_what_is_told_of_a_key_the_least_counts(told: list[tuple[int, set[KeyRange]]]) -> None:
-    through = Through.of((ts, KeySet.of(cells)) for ts, cells in told)
+    through = RecoveryPoints.of((ts, KeySet.of(cells)) for ts, cells in told)
     expected = [min((ts for ts, own in told if cell in own), default=0) for cell in CELLS]
     assert of_keys(through) == expected
 
@@ -80,7 +80,9 @@ def test_of_what_is_told_of_a_key_the_least_counts(told: list[tuple[int, set[Key
 def test_what_is_covered_tells_of_each_key_what_it_is_complete_through(
     backup: list[tuple[int, int | None, bool] | None], times: list[int]
 ) -> None:
-    through = Through.of((ts, KeySet.of([cell])) for ts, cell in zip(times, CELLS, strict=True))
+    through = RecoveryPoints.of(
+        (ts, KeySet.of([cell])) for ts, cell in zip(times, CELLS, strict=True)
+    )
     told = through.told(covered_by(backup))
     for key, how, ts in zip(KEYS, backup, times, strict=True):
         own = [each for each in told if key in KeySet.of([each.keys])]
@@ -90,4 +92,4 @@ def test_what_is_covered_tells_of_each_key_what_it_is_complete_through(
 
 def test_no_keys_are_complete_through_no_time() -> None:
     """As nothing is known of them, nothing may be built on them."""
-    assert Through.of([(10, KeySet.of(CELLS))]).least(KeySet(())) == 0
+    assert RecoveryPoints.of([(10, KeySet.of(CELLS))]).least(KeySet(())) == 0

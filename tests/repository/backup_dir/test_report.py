@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from bkctl.errors import CorruptionError
 from bkctl.regions.region_map import Skipped
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
-from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange, Took
+from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 from tests.support.soak import rounds
 
 U64 = st.integers(0, 2**64 - 1)
 KEY = st.binary(max_size=30)
 LINE = st.text(st.characters(codec="utf-8"))
 SECONDS = st.floats(0, 1e9)
-TOOK = st.builds(Took, SECONDS, SECONDS)
+TOOK = st.builds(RangeTimings, SECONDS, SECONDS)
 SLOW = st.builds(SlowRange, U64, KEY, KEY, U64, TOOK, U64, U64)
 PACES = st.builds(Pace, SECONDS, st.lists(U64).map(tuple), st.lists(SLOW).map(tuple))
 REPORTS = st.builds(

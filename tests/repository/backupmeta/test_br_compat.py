@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.repository.backupmeta.br_compat import layout_of, reader_of
+from bkctl.repository.backupmeta.br_compat import describe_br_reader, detect_layout
 from bkctl.store.datadir.store_ident import API_V1, API_V2
 
 
@@ -18,10 +18,10 @@ from bkctl.store.datadir.store_ident import API_V1, API_V2
     ],
 )
 def test_the_layout_is_told_by_the_marks(head: backup_pb2.BackupMeta, layout: str) -> None:
-    assert layout_of(head) == layout
+    assert detect_layout(head) == layout
 
 
 def test_what_to_mind_is_pointed_to() -> None:
-    assert reader_of("txn", API_V2, is_encrypted=False) == "br restore txn"
-    assert "see docs/br.md" in reader_of("txn", API_V1, is_encrypted=True)
-    assert "see docs/br.md" in reader_of("raw", API_V2, is_encrypted=False)
+    assert describe_br_reader("txn", API_V2, is_encrypted=False) == "br restore txn"
+    assert "see docs/br.md" in describe_br_reader("txn", API_V1, is_encrypted=True)
+    assert "see docs/br.md" in describe_br_reader("raw", API_V2, is_encrypted=False)

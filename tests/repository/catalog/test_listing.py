@@ -15,7 +15,7 @@ from bkctl.repository.backupmeta.key_set import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.catalog.file_stats import (
     FileOrigin,
-    family_of_file,
+    file_column_family,
     parse_origin,
     total_by_family,
     total_by_region,
@@ -259,8 +259,8 @@ def test_the_store_may_be_a_files_folder() -> None:
     for name in (f"1/58_32_{HASH}_1797956176077_write.sst", "1/58_32_write.sst"):
         assert parse_origin(name) == FileOrigin(1, 58, 32, "write")
     assert parse_origin("58_32_write.sst") is None
-    assert family_of_file(file(cf="")) == "default"
-    assert family_of_file(file(cf="", name=f"1_2_3_{HASH}_4_write.sst")) == "write"
+    assert file_column_family(file(cf="")) == "default"
+    assert file_column_family(file(cf="", name=f"1_2_3_{HASH}_4_write.sst")) == "write"
 
 
 def test_figures_by_family_and_region() -> None:

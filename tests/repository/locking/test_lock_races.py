@@ -17,11 +17,11 @@ from bkctl.repository.locking import lease as lock_object
 from bkctl.repository.locking.lease import WHOLE_REPOSITORY
 from bkctl.repository.locking.lock import (
     Lockable,
+    LockAcquirer,
     RepositoryLock,
-    Taking,
     Timing,
-    of_marks,
     of_store,
+    pins_and_tags_lock,
     repository_lock,
 )
 from bkctl.repository.locking.owner import Holder, Life, this_process
@@ -50,7 +50,7 @@ def fast(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def take(lock: RepositoryLock, storage: Storage) -> None:
-    Taking(storage, "test", AT_ONCE, lambda message: None, lock).take()
+    LockAcquirer(storage, "test", AT_ONCE, lambda message: None, lock).take()
 
 
 class Watch:
@@ -132,8 +132,8 @@ def test_backups_of_several_stores_and_pins_go_on_beside_each_other(storage: Loc
     with (
         repository_lock(storage, "backup", of=ONE),
         repository_lock(storage, "backup", of=TWO),
-        repository_lock(storage, "pin", of=of_marks()),
-        repository_lock(storage, "pin", of=of_marks()),
+        repository_lock(storage, "pin", of=pins_and_tags_lock()),
+        repository_lock(storage, "pin", of=pins_and_tags_lock()),
     ):
         with (
             pytest.raises(RepositoryLockedError, match=r"store 1's part .* in use by bkctl backup"),
@@ -147,7 +147,7 @@ def test_backups_of_several_stores_and_pins_go_on_beside_each_other(storage: Loc
             raise AssertionError("a prune beside backups")
         assert storage.stat("bkctl.lock") is None
     with repository_lock(storage, "prune"):
-        for of in (ONE, of_marks()):
+        for of in (ONE, pins_and_tags_lock()):
             with (
                 pytest.raises(RepositoryLockedError, match="in use by bkctl prune"),
                 repository_lock(storage, "backup", of=of),
@@ -157,7 +157,9 @@ def test_backups_of_several_stores_and_pins_go_on_beside_each_other(storage: Loc
     assert storage.list_folders() == ()
 
 
-@pytest.mark.parametrize(("mine", "theirs"), [(ONE, WHOLE), (WHOLE, ONE), (WHOLE, of_marks())])
+@pytest.mark.parametrize(
+    ("mine", "theirs"), [(ONE, WHOLE), (WHOLE, ONE), (WHOLE, pins_and_tags_lock())]
+)
 def test_what_dead_runs_of_the_other_side_left_is_cleared_away(
     storage: LocalStorage, mine: Lockable, theirs: Lockable
 ) -> None:

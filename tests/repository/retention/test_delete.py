@@ -10,7 +10,7 @@ import pytest
 from bkctl.errors import RepositoryLockedError, UsageError
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.retention.delete import plan_deletion
-from bkctl.repository.retention.prune import PrunePlan, carry_out
+from bkctl.repository.retention.prune import PrunePlan, execute_plan
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
 from tests.repository.retention.test_policy import ts
@@ -39,7 +39,7 @@ def going(planned: PrunePlan) -> dict[str, str]:
 def test_what_nothing_builds_on_goes(storage: LocalStorage) -> None:
     planned = plan(storage, "left", "other")
     assert going(planned) == {"left": "named", "other": "named"}
-    assert [each.name for each in carry_out(storage, planned, lambda: None)] == ["left", "other"]
+    assert [each.name for each in execute_plan(storage, planned, lambda: None)] == ["left", "other"]
     assert [backup.name for backup in read_catalog(storage).backups] == ["full", "one", "two"]
     assert storage.list_folders() == ("full", "one", "two")
 

@@ -14,7 +14,7 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.retention.delete import plan_deletion
 from bkctl.repository.retention.policy import RetentionPolicy
-from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, execute_plan, plan_prune
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import claim, publish, save
@@ -58,7 +58,7 @@ def test_what_is_kept_stays_whole_and_the_others_go(
     (why,) = reasons["incr"]
     assert why.startswith(f"protected from deletion by the storage until {day}")
     assert reasons["full"] == ("incr depends on it",)
-    assert [each.name for each in carry_out(plain, planned, lambda: None)] == ["old"]
+    assert [each.name for each in execute_plan(plain, planned, lambda: None)] == ["old"]
     with pytest.raises(
         UsageError, match=rf"incr is protected from .* until {day}.*nothing was deleted"
     ):

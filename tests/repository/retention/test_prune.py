@@ -17,7 +17,7 @@ from bkctl.backup.finalize.resume import check_same_settings
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.retention.policy import RetentionPolicy
-from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, carry_out, plan_prune
+from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, execute_plan, plan_prune
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
@@ -56,7 +56,7 @@ def prune(
     later: float = 0.0,
 ) -> PrunePlan:
     plan = plan_prune(storage, policy, leftovers_after, time.time() + later)
-    done = list(carry_out(storage, plan, lambda: None))
+    done = list(execute_plan(storage, plan, lambda: None))
     assert done == list(plan.removals)
     return plan
 
@@ -249,5 +249,5 @@ def test_a_check_that_fails_stops_it(local: LocalStorage, tmp_path: Path) -> Non
 
     plan = plan_prune(local, LAST, 0, time.time())
     with pytest.raises(Stopped):
-        list(carry_out(local, plan, check))
+        list(execute_plan(local, plan, check))
     assert folders(local) == {"b1": True, "b4": True}

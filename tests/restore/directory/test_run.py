@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from bkctl.errors import DamagedBackupError, StorageError, UsageError
-from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.download import FetchMethod
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.restore.directory.run import RestoreResult, plan_restore, restore
@@ -203,7 +203,7 @@ def test_a_window_of_a_chain_keeps_its_keys_in_both_families(
     keys = sorted(set(keys_of(tmp_path / "all", "write")))
     start_key, end_key = keys[len(keys) // 3], keys[2 * len(keys) // 3]
     result = restored(repository, tmp_path / "db", start_key=start_key, end_key=end_key)
-    assert dict(result.counts)[How.REWRITTEN] == result.plan.partial > 0
+    assert dict(result.counts)[FetchMethod.REWRITTEN] == result.plan.partial > 0
     assert result.plan.left_out > 0
     for family in ("write", "default"):
         assert keys_of(tmp_path / "db", family) == [
@@ -222,7 +222,7 @@ def test_files_that_cannot_be_linked_are_copied(
     before = fingerprint(repository)
     monkeypatch.setattr(os, "link", refuse)
     result = restored(repository, tmp_path / "db", jobs=3)
-    assert dict(result.counts)[How.FETCHED] == len(result.plan.files)
+    assert dict(result.counts)[FetchMethod.FETCHED] == len(result.plan.files)
     assert_as_of("mvcc-short", tmp_path / "db", END)
     assert fingerprint(repository) == before
     sources = {inode for _, inode, _, _ in before.values()}
@@ -235,7 +235,7 @@ def test_files_that_may_not_be_written_are_copied(
     sample_backup(sample_store, tmp_path / "repo")
     monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK)
     result = restored(tmp_path / "repo", tmp_path / "db")
-    assert dict(result.counts)[How.LINKED] == 0
+    assert dict(result.counts)[FetchMethod.LINKED] == 0
 
 
 def sample_backup(store: SampleStore, repository: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
-from bkctl.sst.check.validation import check_sound
+from bkctl.sst.check.validation import validate_sst
 from bkctl.storage.url import parse_storage
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
 from tests.restore.fuzz import make_backup
@@ -74,7 +74,7 @@ def test_every_block_of_a_file_is_looked_through(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = bytearray(sound_files(tmp_path)[-2])
-    check_sound(_Bytes(bytes(data)), "f")
+    validate_sst(_Bytes(bytes(data)), "f")
     # In the middle, where RocksDB does not look to take a file in.
     data[len(data) // 2] ^= 0xFF
     make_backup(tmp_path / "other", {"write": bytes(data)})

@@ -15,7 +15,7 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
-from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.download import FetchMethod
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.restore.directory import run as restore_module
 from bkctl.restore.directory.run import restore
@@ -165,7 +165,7 @@ def test_no_byte_is_fetched_twice_after_a_failure(
     result = restore(request)
     # All but the few bytes by which a key is tried first.
     assert size <= reads.total < size + 100
-    assert dict(result.counts)[How.KEPT] > 0
+    assert dict(result.counts)[FetchMethod.KEPT] > 0
     assert sorted(path.name for path in tmp_path.glob("db*")) == ["db"]
 
 
@@ -185,7 +185,7 @@ def test_what_was_kept_and_is_damaged_is_fetched_anew(
             os.truncate(victim, len(content) // 2)
             victim.rename(victim.with_suffix(".7.new"))
     result = restored(truth.repository, tmp_path / "db")
-    assert (result.findings, dict(result.counts)[How.KEPT]) == ((), 0)
+    assert (result.findings, dict(result.counts)[FetchMethod.KEPT]) == ((), 0)
     assert dump(tmp_path / "db") == truth.dumps[CUTS[3]]
 
 
@@ -194,7 +194,7 @@ def test_another_backup_takes_what_it_has_in_common(
 ) -> None:
     killed(MOMENTS // 2, "--storage", truth.repository, "--to", tmp_path / "db", "--at", CUTS[2])
     result = restored(truth.repository, tmp_path / "db")
-    assert dict(result.counts)[How.KEPT] > 0
+    assert dict(result.counts)[FetchMethod.KEPT] > 0
     assert dump(tmp_path / "db") == truth.dumps[CUTS[3]]
 
 
@@ -226,10 +226,12 @@ def test_a_restore_from_a_bucket_goes_on_and_is_updated(
         with pytest.raises(KeyboardInterrupt):
             restore(first, stop)
         begun = restore(first)
-        assert dict(begun.counts)[How.KEPT] >= 3
+        assert dict(begun.counts)[FetchMethod.KEPT] >= 3
         update = RestoreRequest(storage, tmp_path / "db", update=True)
         result = restore(update)
-        assert dict(result.counts)[How.FETCHED] == len(result.plan.files) - len(begun.plan.files)
+        assert dict(result.counts)[FetchMethod.FETCHED] == len(result.plan.files) - len(
+            begun.plan.files
+        )
         assert restore(update).plan.is_held
         restore(RestoreRequest(storage, tmp_path / "new"))
     assert dump(tmp_path / "db") == dump(tmp_path / "new")

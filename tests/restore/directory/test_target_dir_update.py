@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.maintain.fetch.download import How
+from bkctl.maintain.fetch.download import FetchMethod
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.restore.directory.manifest import RECORD_NAME
 from bkctl.restore.directory.run import RestoreResult, restore
@@ -147,10 +147,10 @@ def test_files_of_the_directory_are_taken_where_the_repository_is_elsewhere(
     result = updated(folder, target)
     assert result.findings == ()
     assert dict(result.counts) == {
-        How.LINKED: 0,
-        How.REWRITTEN: 0,
-        How.KEPT: kept,
-        How.FETCHED: len(result.plan.files) - kept,
+        FetchMethod.LINKED: 0,
+        FetchMethod.REWRITTEN: 0,
+        FetchMethod.KEPT: kept,
+        FetchMethod.FETCHED: len(result.plan.files) - kept,
     }
 
 

@@ -233,7 +233,10 @@ def test_new_names_are_never_passed_over(made: Made, tmp_path: Path) -> None:
     for where in (("--to", tmp_path / "new"), ("--pd", "127.0.0.1:1")):
         refused = bkctl("restore", "--storage", made.repository, *where, "--rename", "shop=old")
         assert refused.code == 2
-        assert "--rename applies only to tables restored through TiDB; specify --tidb" in refused.stderr
+        assert (
+            "--rename applies only to tables restored through TiDB; specify --tidb"
+            in refused.stderr
+        )
 
 
 def test_keys_that_are_written_in_another_way_are_refused(made: Made, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import CancelledError, CorruptionError
-from bkctl.sst.check.validation import check_ends, check_outline, check_sound
+from bkctl.sst.check.validation import check_ends, check_outline, validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.format.footer import BlockHandle
 from tests.sst.mutations import mutated, sound_files
@@ -31,7 +31,7 @@ BLOCKS: list[Records] = [
 ]
 
 
-def what_is_wrong(data: bytes, check: Callable[..., None] = check_sound) -> str:
+def what_is_wrong(data: bytes, check: Callable[..., None] = validate_sst) -> str:
     with pytest.raises(CorruptionError, match=r"^f\.sst: at offset \d+: ") as caught:
         check(BytesReader(data), "f.sst")
     return str(caught.value).partition(": at offset ")[2].partition(": ")[2]
@@ -39,7 +39,7 @@ def what_is_wrong(data: bytes, check: Callable[..., None] = check_sound) -> str:
 
 def test_sound_files_of_all_kinds_pass(tmp_path: Path) -> None:
     for data in [*sound_files(tmp_path), TableBuilder(0).build(BLOCKS)]:
-        for check in (check_sound, check_ends, check_outline):
+        for check in (validate_sst, check_ends, check_outline):
             check(BytesReader(data), "f.sst")
 
 
@@ -48,7 +48,7 @@ def test_the_files_of_a_real_backup_pass() -> None:
     assert files
     for path in files:
         with FileReader(path) as reader:
-            check_sound(reader, path.name)
+            validate_sst(reader, path.name)
 
 
 def test_the_files_of_a_store_pass_by_their_outlines() -> None:
@@ -61,7 +61,7 @@ def test_the_files_of_a_store_pass_by_their_outlines() -> None:
 
 def test_keys_too_long_for_columns_are_looked_at_one_by_one() -> None:
     keys = [bytes([97 + number]) * 6000 for number in range(3)]
-    check_sound(BytesReader(TableBuilder().build([[(internal(key), b"v") for key in keys]])), "f")
+    validate_sst(BytesReader(TableBuilder().build([[(internal(key), b"v") for key in keys]])), "f")
     out_of_order = [[(internal(key), b"v") for key in (keys[1], keys[0], keys[2])]]
     assert (
         what_is_wrong(TableBuilder().build(out_of_order)) == "the data block's keys do not ascend"
@@ -129,10 +129,10 @@ SECOND = BlockHandle(TableBuilder().add(encode_block(BLOCKS[0])).end, 0)
 
 
 def test_an_index_as_it_should_be() -> None:
-    check_sound(BytesReader(with_index((b"b", FIRST), (b"d", SECOND))), "f.sst")
+    validate_sst(BytesReader(with_index((b"b", FIRST), (b"d", SECOND))), "f.sst")
 
 
-@pytest.mark.parametrize("check", [check_sound, check_ends])
+@pytest.mark.parametrize("check", [validate_sst, check_ends])
 @pytest.mark.parametrize(
     ("entries", "what"),
     [
@@ -157,7 +157,7 @@ def test_a_caller_can_stop_it(tmp_path: Path) -> None:
         raise CancelledError(0)
 
     with pytest.raises(CancelledError):
-        check_sound(BytesReader(sound_files(tmp_path)[0]), "f.sst", stop)
+        validate_sst(BytesReader(sound_files(tmp_path)[0]), "f.sst", stop)
 
 
 @pytest.mark.thorough
@@ -171,7 +171,7 @@ def test_nothing_but_corruption_comes_of_mutated_files_and_memory_is_bounded(
         count = rounds(150, soak=6000)
         for seed in range(count):
             try:
-                check_sound(BytesReader(mutated(files[seed % len(files)], seed)), "f.sst")
+                validate_sst(BytesReader(mutated(files[seed % len(files)], seed)), "f.sst")
             except CorruptionError:
                 refused += 1
         assert tracemalloc.get_traced_memory()[1] < 64 << 20

@@ -8,10 +8,10 @@ import pytest
 from rocksdict import BlockBasedOptions, ChecksumType, Options, Rdict
 
 from bkctl.errors import CorruptionError
-from bkctl.sst.check.validation import check_sound
+from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
-from bkctl.sst.write.add_properties import ending_with, is_extensible
+from bkctl.sst.write.add_properties import is_extensible, tail_with_properties
 from tests.sst.rocks import records, write_sst
 
 NOTED = {"tikv.a": b"1", "zz": b"\0" * 300}
@@ -27,12 +27,12 @@ def test_properties_are_added_and_nothing_else(checksum: ChecksumType, tmp_path:
     path = write_sst(tmp_path / "a.sst", content, checksum=checksum, tune=_with_filter)
     with FileReader(path) as reader:
         sst = SstReader(reader, "a")
-        ending = ending_with(sst, NOTED)
+        ending = tail_with_properties(sst, NOTED)
         before, blocks = dict(sst.properties.user), dict(sst.meta_blocks)
     extended = tmp_path / "b.sst"
     extended.write_bytes(path.read_bytes()[: ending.offset] + ending.content)
     with FileReader(extended) as reader:
-        check_sound(reader, "b")
+        validate_sst(reader, "b")
         sst = SstReader(reader, "b")
         assert dict(sst.properties.user) == before | NOTED
         assert list(sst.entries()) == content
@@ -49,4 +49,4 @@ def test_the_newest_format_has_to_be_rewritten(tmp_path: Path) -> None:
         sst = SstReader(reader, "a")
         assert not is_extensible(sst)
         with pytest.raises(CorruptionError, match="format 6"):
-            ending_with(sst, NOTED)
+            tail_with_properties(sst, NOTED)

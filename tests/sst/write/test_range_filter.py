@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
-from bkctl.sst.write.range_filter import write_window
+from bkctl.sst.write.range_filter import write_key_range
 from bkctl.sst.write.writer import Compression, SstWriter
 from tests.support.soak import rounds
 
@@ -30,7 +30,7 @@ def window(path: Path, lower: bytes, upper: bytes) -> Path | None:
     out = path.with_suffix(".part")
     out.unlink(missing_ok=True)
     with FileReader(path) as reader:
-        written = write_window(reader, path.name, out, lower, upper)
+        written = write_key_range(reader, path.name, out, lower, upper)
     assert out.exists() == (written is not None)
     return out if written else None
 
@@ -87,5 +87,5 @@ def test_it_can_be_stopped(tmp_path: Path) -> None:
         raise KeyboardInterrupt
 
     with FileReader(path) as reader, pytest.raises(KeyboardInterrupt):
-        write_window(reader, "f", out, b"", b"{", stop)
+        write_key_range(reader, "f", out, b"", b"{", stop)
     assert not out.exists()

@@ -16,7 +16,7 @@ from google.auth.credentials import AnonymousCredentials
 from google.auth.exceptions import DefaultCredentialsError
 
 from bkctl.errors import StorageError
-from bkctl.storage.base import Storage, side_by_side
+from bkctl.storage.base import Storage, map_concurrently
 from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.gcs_sessions import Answer
@@ -78,7 +78,7 @@ def test_of_many_threads_each_goes_on_with_the_new_token(endpoints: Endpoints, a
         valid[:] = ["second"]
         aws.write_text(keys("second"))
         names = [f"{number:02}" for number in range(40)]
-        side_by_side(lambda name: storage.write(name, b"1"), names)
+        map_concurrently(lambda name: storage.write(name, b"1"), names)
         assert [info.name for info in storage.list()] == [*names, "x"]
 
 

@@ -15,7 +15,7 @@ from bkctl.storage.base import TEMPORARY_PREFIX, AlreadyExistsError, TransientEr
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.retry import RetryStorage
 from bkctl.storage.s3.backend import S3Storage, open_bucket
-from bkctl.storage.s3.checks import encoded_crc32c, is_stored, whole_crc32c
+from bkctl.storage.s3.checks import encoded_crc32c, upload_matches_checksum, whole_crc32c
 from bkctl.storage.url import parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.servers import (
@@ -297,13 +297,13 @@ def test_checksums_are_believed_only_where_they_tell_of_the_whole() -> None:
     ours = {"Metadata": {"bkctl-crc32c": crc}}
     assert whole_crc32c({"ETag": '"x-2"', "ChecksumCRC32C": "AAAAAA==", **ours}) == 0xE3069283
     assert whole_crc32c({"ETag": '"x"', "Metadata": {"bkctl-crc32c": "none"}}) is None
-    assert is_stored(b"123456789", crc, one)
-    assert not is_stored(b"123456789", crc, {**one, "ChecksumCRC32C": "AAAAAA=="})
+    assert upload_matches_checksum(b"123456789", crc, one)
+    assert not upload_matches_checksum(b"123456789", crc, {**one, "ChecksumCRC32C": "AAAAAA=="})
     plain = {"ETag": '"25f9e794323b453885f5181f1b624d0b"'}
-    assert is_stored(b"123456789", crc, plain)
-    assert not is_stored(b"12345678x", crc, plain)
+    assert upload_matches_checksum(b"123456789", crc, plain)
+    assert not upload_matches_checksum(b"12345678x", crc, plain)
     # There, an ETag is no MD5 of the content.
-    assert is_stored(b"12345678x", crc, {**plain, "ServerSideEncryption": "aws:kms"})
+    assert upload_matches_checksum(b"12345678x", crc, {**plain, "ServerSideEncryption": "aws:kms"})
 
 
 # What goes wrong at the start: each is one clear line within half a minute.

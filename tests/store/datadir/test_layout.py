@@ -88,7 +88,7 @@ def test_logs_elsewhere_are_told_by_encrypted_options(data_dir: Path, tmp_path: 
     for options in (data_dir / "db").glob("OPTIONS-*"):
         options.write_text(f"[DBOptions]\n  wal_dir={tmp_path}/wal\n")
     store = encrypt_store(data_dir)
-    assert locate(data_dir, master_key=store.key_file).told_wal_dir == tmp_path / "wal"
+    assert locate(data_dir, master_key=store.key_file).configured_wal_dir == tmp_path / "wal"
 
 
 def test_logs_kept_elsewhere_have_to_be_there(data_dir: Path, tmp_path: Path) -> None:

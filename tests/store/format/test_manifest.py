@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rocksdict import AccessType, Options, Rdict
 
-from bkctl.codec.log import BLOCK_SIZE, TornTailError, blocks_of, read_blocks
+from bkctl.codec.log import BLOCK_SIZE, TornTailError, read_blocks, split_into_blocks
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.format.manifest import ManifestState, read_manifest
@@ -129,7 +129,7 @@ def read_file(path: Path) -> ManifestState:
 def test_a_manifest_of_any_size_is_read_a_piece_at_a_time(manifest: Path) -> None:
     content = manifest.read_bytes()
     expected = read_manifest(content, manifest)
-    assert read_manifest(blocks_of(content), manifest) == read_file(manifest) == expected
+    assert read_manifest(split_into_blocks(content), manifest) == read_file(manifest) == expected
     os.truncate(manifest, 64 << 20)
     tracemalloc.start()
     try:

@@ -19,7 +19,7 @@ from rocksdict import (
     WriteBatch,
 )
 
-from bkctl.codec.log import blocks_of, read_records, write_records
+from bkctl.codec.log import read_records, split_into_blocks, write_records
 from bkctl.errors import CorruptionError
 from bkctl.store.format.manifest import read_manifest
 from bkctl.store.format.wal_reader import read_batches, read_wal
@@ -187,7 +187,7 @@ def test_older_rocksdbs_let_logs_go_that_an_idle_family_names(tmp_path: Path) ->
     path = killed(db, path)
     manifest = path / (path / "CURRENT").read_text().strip()
     # Which logs are kept, they do not tell; a record of its own does: 9, 0, 3, next file, 10, log.
-    records = list(read_records(blocks_of(manifest.read_bytes()), manifest))
+    records = list(read_records(split_into_blocks(manifest.read_bytes()), manifest))
     told = [record for record in records if record[:3] + record[4:5] != b"\x09\x00\x03\x0a"]
     assert len(told) == len(records) - 3
     manifest.write_bytes(b"".join(write_records(told)))

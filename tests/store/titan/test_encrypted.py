@@ -15,7 +15,7 @@ from bkctl.store.datadir.layout import locate
 from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
-from bkctl.store.snapshot.encrypted_snapshot import EncryptedView
+from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 from tests.store.at_rest import EncryptedStore, encrypt_store
 from tests.store.encrypted import plain_bytes_in
 from tests.store.titan.test_stores import NotAsColumns, assert_shows, made, many_values
@@ -166,7 +166,7 @@ def test_the_raft_log_is_applied_beside_values_in_blob_files(flush: bool, tmp_pa
     store = encrypted(tmp_path / "store", left_plain=lambda name: False)
     layout = locate(store.path, master_key=store.key_file)
     assert layout.at_rest is not None
-    with EncryptedView(layout) as view:
+    with EncryptedSnapshot(layout) as view:
         with view.replaying() as folder:
             kv = EncryptedKv(folder, view.source, layout.at_rest.open)
             assert list(kv.records("default", keys[7], keys[7] + b"\0")) == [(keys[7], values[7])]

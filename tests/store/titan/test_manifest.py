@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.log import TornTailError, blocks_of
+from bkctl.codec.log import TornTailError, split_into_blocks
 from bkctl.errors import CorruptionError
 from bkctl.store.titan.manifest import BlobFileMeta, read_titan_manifest
 from tests.store.titan.blob_writer import deleted, log, next_file, string, varint
@@ -19,7 +19,7 @@ def added(tag: int, number: int, *numbers: int, keys: tuple[bytes, ...] = ()) ->
 
 
 def read(*edits: bytes) -> tuple[BlobFileMeta, ...]:
-    return read_titan_manifest(blocks_of(log(edits)), PATH)
+    return read_titan_manifest(split_into_blocks(log(edits)), PATH)
 
 
 def test_all_forms_of_added_files_count() -> None:
@@ -67,7 +67,7 @@ def test_edits_that_make_no_sense_are_refused(edits: list[bytes], told: str) -> 
 def test_a_torn_tail_is_told_or_dropped() -> None:
     content = log([next_file(9) + added(11, 3, 10), next_file(9) + added(11, 4, 10)])
     for cut in (1, 6, 9):
-        blocks = list(blocks_of(content[:-cut]))
+        blocks = list(split_into_blocks(content[:-cut]))
         with pytest.raises(TornTailError, match="MANIFEST-000001: ends in the middle"):
             read_titan_manifest(blocks, PATH)
         (file,) = read_titan_manifest(blocks, PATH, torn_tail_ok=True)

@@ -16,7 +16,7 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.store.datadir.layout import locate
 from bkctl.store.db.database import Database
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from examples.tikv_store import TikvStore
 from tests.store.titan.blob_writer import LZ4
 from tests.store.titan.titan_store import TitanStore
@@ -46,7 +46,7 @@ def fill(store: TikvStore, count: int) -> None:
 def scanned(path: Path) -> tuple[float, Accounting]:
     """How many seconds of the processor's time it takes to scan a store, and what is in it."""
     counted = Accounting()
-    with PinnedView(locate(path)) as view:
+    with StoreSnapshot(locate(path)) as view:
         begun = time.process_time()
         database = Database(view.db_dir, view.source)
         scanner = EntryScanner(database, DATA_PREFIX, DATA_END, 0, 20)

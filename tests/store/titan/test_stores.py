@@ -29,7 +29,7 @@ from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.snapshot import open_file_set as pins
-from bkctl.store.snapshot.snapshot import PinnedView
+from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan import blobs
 from tests.mvcc.scan.test_snapshot_scan import scan
 from tests.store.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
@@ -81,7 +81,7 @@ def figures(counted: Accounting) -> tuple[int, int, int]:
 @contextmanager
 def opened(store: Path) -> Iterator[Any]:
     """A view of a store with empty logs, without the processes that a source has."""
-    with PinnedView(locate(store)) as view:
+    with StoreSnapshot(locate(store)) as view:
         yield SimpleNamespace(db_dir=view.db_dir, path=view.source)
 
 

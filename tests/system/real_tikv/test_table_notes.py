@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.mvcc.entries.sst_properties import SizeNotes, VersionNotes
+from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
@@ -22,7 +22,7 @@ def test_notes_are_those_of_tikv(unpacked: Unpacked) -> None:
                 theirs = sst.properties.user
                 if sst.properties.num_deletions or "tikv.range_index" not in theirs:
                     continue
-                sizes, versions = SizeNotes(), VersionNotes()
+                sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
                 for keys, values in record_columns(sst):
                     sizes.add(keys, values)
                     if "tikv.num_rows" in theirs:

@@ -57,7 +57,7 @@ def real(unpacked: Unpacked, tmp_path_factory: pytest.TempPathFactory) -> Real:
         schemas.read_counters()
         for info in schemas.all_tables():
             if (name := f"{info.database.name}.{info.name}") in said["tables"]:
-                tables[name] = read_model(schemas.as_br_has_it(info), name)
+                tables[name] = read_model(schemas.table_info_with_counters(info), name)
                 part = TablePart(info.id)
                 rows[name] = [row for _, row in reader.pairs(part.prefix, part.end)]
     return Real(said["tables"], tables, rows)

@@ -29,7 +29,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.backup.model.key_coverage import cover_of
+from bkctl.backup.model.key_coverage import compute_coverage
 from bkctl.backup.model.request import BackupRequest
 from bkctl.backup.model.scope import Scope
 from bkctl.backup.pipeline import take_backup
@@ -159,7 +159,7 @@ def describe_backup(map_file: Path, store_id: int, repository: Path) -> None:
         for r in plan.ranges
         for start in [r.raw_start_key]
     )
-    cover = cover_of(plan, ALL_KEYS, 0, is_raw=False)
+    cover = compute_coverage(plan, ALL_KEYS, 0, is_raw=False)
     report = Report(
         name=name,
         status="ok",

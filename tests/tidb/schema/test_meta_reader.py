@@ -10,7 +10,7 @@ from bkctl.backup.finalize import br_schemas as schemas
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
-from bkctl.maintain.check.metadata import check_description
+from bkctl.maintain.check.metadata import check_metadata
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore
@@ -168,7 +168,9 @@ def test_tables_that_are_not_whole_are_not_told_of(tmp_path: Path) -> None:
     report = backup(
         tmp_path / "store", tmp_path / "repo", name=NAME, end_ts=end_ts, end_key=cut + b"_r\x80"
     )
-    assert report.notes == ("br will not restore tables whose data is not here as a whole: test.two",)
+    assert report.notes == (
+        "br will not restore tables whose data is not here as a whole: test.two",
+    )
     archive = TablesArchive.in_folder(tmp_path / "repo" / NAME)
     assert archive.problems() == []
     assert archive.tables().keys() == {("test", "one")}
@@ -225,13 +227,13 @@ def test_damage_of_what_is_told_beside_backupmeta_is_found(
     assert {path.name.split(".")[1] for path in found} == {"schema", "datafile"}
     with open_storage(parse_storage(str(tmp_path / REPOSITORY))) as storage:
         backup_dir = BackupDir(storage, NAME)
-        assert check_description(backup_dir, schemas=True).findings == ()
+        assert check_metadata(backup_dir, schemas=True).findings == ()
         for path in found:
             whole = path.read_bytes()
             path.write_bytes(whole[:-1] + b"?")
-            assert check_description(backup_dir, schemas=True).findings != ()
+            assert check_metadata(backup_dir, schemas=True).findings != ()
             path.unlink()
-            assert check_description(backup_dir, schemas=True).findings != ()
+            assert check_metadata(backup_dir, schemas=True).findings != ()
             path.write_bytes(whole)
 
 

@@ -101,7 +101,7 @@ def test_words_say_all_figures(tally: ProgressCounters, clock: Clock) -> None:
     for number in range(12):
         tally.range_started(0, backup_range(number))
         tally.range_done(0, 100_000, 10 << 20)
-    assert tally.in_words() == (
+    assert tally.format_summary() == (
         "12/128 ranges, 1,200,000 keys, 120.0 MiB, 60.0 MiB/s, 0 failed, 19s left"
     )
-    assert tally.in_words(finished=True).endswith("0 failed, took 2s")
+    assert tally.format_summary(finished=True).endswith("0 failed, took 2s")

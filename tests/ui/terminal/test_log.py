@@ -18,7 +18,7 @@ from tests.ui.progress.test_listeners import Broken
 def _text_again() -> Iterator[None]:
     yield
     log.use(log.LogFormat.TEXT)
-    log.keep_in(None)
+    log.set_log_file(None)
 
 
 def test_people_get_a_line_with_a_word_of_what_it_is(capsys: pytest.CaptureFixture[str]) -> None:
@@ -64,12 +64,12 @@ def test_lines_are_kept_in_a_file_with_their_time(
 ) -> None:
     path = tmp_path / "log"
     path.write_text("before\n")
-    log.keep_in(path)
+    log.set_log_file(path)
     log.warning("gaps", "two")
     QuietStream(sys.stderr).line("3/4 ranges")
     log.use(log.LogFormat.JSON)
     log.info("notice", "one")
-    log.keep_in(None)
+    log.set_log_file(None)
     log.info("notice", "no more")
     before, warning, progress, notice = path.read_text().splitlines()
     assert before == "before"
@@ -83,7 +83,7 @@ def test_lines_are_kept_in_a_file_with_their_time(
 def test_a_file_that_takes_no_more_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
     if not Path("/dev/full").exists():
         pytest.skip("/dev/full is not here")
-    log.keep_in(Path("/dev/full"))
+    log.set_log_file(Path("/dev/full"))
     log.info("notice", "one")
     log.info("notice", "two")
     assert capsys.readouterr().err == (
