@@ -450,7 +450,7 @@ def _publish(
 def _with_named_keys(
     request: BackupRequest, opened: RenewableStores, store_id: int, context: RunContext
 ) -> Scope:
-    """Return the scope with table names resolved to keys; raise the errors of `open_store_schemas`."""
+    """Return the scope with its table names resolved to keys through `open_store_schemas`."""
     if request.read_window is None:
         return request.scope
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)

@@ -82,7 +82,7 @@ def os_error_reason(error: OSError) -> str:
 
 
 def write_error_advice(error: OSError) -> str:
-    """Return the remedy to append to a write error, or "" if `os_error_reason` already includes one."""
+    """Return the remedy to append to a write error, or "" if `os_error_reason` includes one."""
     return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
 

@@ -109,7 +109,8 @@ class TokenBucket:
 
     def _failure(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self._limit.state}: cannot use the rate limit's state file ({os_error_reason(error)}); "
+            f"{self._limit.state}: cannot use the rate limit's state file "
+            f"({os_error_reason(error)}); "
             "check the temporary directory"
         )
 

@@ -31,8 +31,9 @@ class Readers(Struct, eq=False):
 
     The plan is based on `first`, from which the Regions in `chosen` are read. `waiting` are the
     jobs that have no free agent. `joining` are the starting agents by Dask worker address, and
-    `tried` the addresses that need not be tried again. `without_agent_since` is when the last agent was
-    lost, and `trouble` is why a replacement failed. Starting agents give up once `is_over` is set.
+    `tried` the addresses that need not be tried again. `without_agent_since` is when the last agent
+    was lost, and `trouble` is why a replacement failed. Starting agents give up once `is_over` is
+    set.
     """
 
     store: ClusterStore

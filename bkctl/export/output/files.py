@@ -119,7 +119,8 @@ class OutputFile:
 
     def _error(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self.path}: cannot write the export file: {os_error_reason(error)}{write_error_advice(error)}"
+            f"{self.path}: cannot write the export file: "
+            f"{os_error_reason(error)}{write_error_advice(error)}"
         )
 
 

@@ -60,7 +60,8 @@ def unmatched_values(
                 yield (
                     file_name,
                     (
-                        f"more than {MAX_REPORTED} default CF values and write records do not match; "
+                        f"more than {MAX_REPORTED} default CF values and write records do not "
+                        "match; "
                         "the rest are not listed"
                     ),
                 )

@@ -161,7 +161,8 @@ class BackupCopy:
             return "is missing"
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written ({os_error_reason(e)}){write_error_advice(e)}, or "
+                f"{e.filename or path}: cannot be written "
+                f"({os_error_reason(e)}){write_error_advice(e)}, or "
                 "specify a different --work-dir"
             ) from None
         if file.size and size != file.size:

@@ -184,7 +184,8 @@ class FileFetcher:
             return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
         except OSError as e:
             raise StorageError(
-                f"{e.filename or path}: cannot be written ({os_error_reason(e)}){write_error_advice(e)}"
+                f"{e.filename or path}: cannot be written "
+                f"({os_error_reason(e)}){write_error_advice(e)}"
             ) from None
 
     def _damaged(self, planned: PlannedFile, what: str) -> ReadyFile:

@@ -343,7 +343,7 @@ def _report(
         resumed=len(finished),
         merged_from=chain.names,
         merged_sha256=facts.sha256,
-        covered=chain.through.listeners(CoveredKeys(keys, 0) for keys in chain.whole.ranges),
+        covered=chain.through.told(CoveredKeys(keys, 0) for keys in chain.whole.ranges),
         complete_through=chain.through.least(chain.window),
         uncovered=tuple(
             UncoveredKeys(keys, 0, "the backup chain did not cover these keys")

@@ -45,7 +45,8 @@ class RestoreCheckpoint:
             )
         except OSError as e:
             raise StorageError(
-                f"{self.path}: cannot create the restore checkpoint file: {os_error_reason(e)}. Set "
+                f"{self.path}: cannot create the restore checkpoint file: "
+                f"{os_error_reason(e)}. Set "
                 "XDG_STATE_HOME to a writable directory with free space"
             ) from None
         try:

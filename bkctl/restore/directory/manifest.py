@@ -188,7 +188,8 @@ def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, byte
             os.close(folder)
     except OSError as e:
         raise StorageError(
-            f"{e.filename or db_dir}: cannot write the restore record: {os_error_reason(e)}. Check the "
+            f"{e.filename or db_dir}: cannot write the restore record: {os_error_reason(e)}. "
+            "Check the "
             "free space on that file system"
         ) from None
 

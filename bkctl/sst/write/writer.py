@@ -201,5 +201,6 @@ class SstWriter:
 
     def _error(self, error: OSError) -> StorageError:
         return StorageError(
-            f"{self.path}: cannot write the SST file: {os_error_reason(error)}{write_error_advice(error)}"
+            f"{self.path}: cannot write the SST file: "
+            f"{os_error_reason(error)}{write_error_advice(error)}"
         )

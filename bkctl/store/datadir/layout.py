@@ -38,9 +38,9 @@ _MAX_OPTIONS = 16 << 20
 class StoreLayout(Struct, frozen=True):
     """A store's directories: `db_dir` contains CURRENT, `wal_dir` the write-ahead logs (WAL).
 
-    `configured_wal_dir` is a different, existing WAL directory named in the OPTIONS file; the WAL files
-    found decide which of the two is used. `is_wal_dir_given` is true if the user specified the
-    directory. `at_rest` holds the encryption dictionaries of a store that has encrypted files.
+    `configured_wal_dir` is a different, existing WAL directory named in the OPTIONS file; the WAL
+    files found decide which of the two is used. `is_wal_dir_given` is true if the user specified
+    the directory. `at_rest` holds the encryption dictionaries of a store that has encrypted files.
     """
 
     db_dir: Path

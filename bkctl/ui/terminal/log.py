@@ -6,8 +6,8 @@
 
 The JSON format has one object per line, with `time` (RFC 3339, UTC), `level` (info, warning or
 error), `event` (a stable name to search for), `message` and the event's own fields. A closed or
-full stderr is ignored. After `set_log_file`, every line is also appended to a log file, with the time
-added to text lines:
+full stderr is ignored. After `set_log_file`, every line is also appended to a log file, with the
+time added to text lines:
 
     2026-11-23T01:15:00.123Z bkctl: warning: the region map leaves 2 gaps that no region covers
 """

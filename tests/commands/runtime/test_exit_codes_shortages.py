@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 import subprocess
@@ -56,7 +57,7 @@ def test_little_memory(
             assert f"not enough memory (ulimit -v is {mebibytes} MiB)" in ended.stderr or (
                 "no more processes or threads can be started" in ended.stderr
             )
-            assert "damaged" not in ended.stdout + ended.stderr
+            assert not re.search("damaged|corrupt", ended.stdout + ended.stderr)
             assert "is corrupt" not in ended.stdout + ended.stderr
 
 
@@ -71,7 +72,7 @@ def test_few_open_files(
         ended = limited(resource.RLIMIT_NOFILE, most, *args)
         assert "Traceback" not in ended.stderr
         if ended.returncode:
-            assert "damaged" not in ended.stdout + ended.stderr
+            assert not re.search("damaged|corrupt", ended.stdout + ended.stderr)
             assert "is corrupt" not in ended.stdout + ended.stderr
             assert "ulimit -n" in ended.stderr
 
@@ -94,7 +95,7 @@ def test_few_processes(
         assert "Traceback" not in ended.stderr
         if ended.returncode:
             assert "no more processes or threads can be started" in ended.stderr
-            assert "damaged" not in ended.stdout + ended.stderr
+            assert not re.search("damaged|corrupt", ended.stdout + ended.stderr)
             assert "is corrupt" not in ended.stdout + ended.stderr
 
 
@@ -132,5 +133,5 @@ def test_a_full_disk(
         assert outcome.code in (1, 3)
         assert str(disk) in outcome.stderr
         assert "no space" in outcome.stderr.lower()
-        assert "damaged" not in outcome.stdout + outcome.stderr
+        assert not re.search("damaged|corrupt", outcome.stdout + outcome.stderr)
         assert "is corrupt" not in outcome.stdout + outcome.stderr

@@ -129,10 +129,15 @@ def test_folders_go_with_the_last_of_what_was_in_them(
     kind: str, service: type[GoogleFolders | AzureFolders], endpoints: Endpoints
 ) -> None:
     with asked(service(endpoints[kind]), kind) as (proxy, storage):
-        for name in ("a/backupmeta", "a/1.sst", "a/checkpoint/1", "a-2/backupmeta"):
+        for name in ("a/backupmeta", "a/1_2_write.sst", "a/checkpoint/1", "a-2/backupmeta"):
             storage.write(name, b"1")
         top = storage.url.partition("bucket/")[2].partition("?")[0]
-        assert left(storage) == ["a-2/backupmeta", "a/1.sst", "a/backupmeta", "a/checkpoint/1"]
+        assert left(storage) == [
+            "a-2/backupmeta",
+            "a/1_2_write.sst",
+            "a/backupmeta",
+            "a/checkpoint/1",
+        ]
         storage.remove_folder("a")
         assert f"{top}/a" in proxy.folders
         BackupDir(storage, "a").delete()
