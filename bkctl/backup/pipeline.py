@@ -241,7 +241,9 @@ def _prepare_job(
             if scope.is_raw
             else find_timestamp_eligible_keys(base, stores, gc_risk)
         )
-        base = structs.replace(base, whole=eligibility.keys, doubt=eligibility.reason)
+        base = structs.replace(
+            base, eligible_keys=eligibility.keys, comparison_reason=eligibility.reason
+        )
     name = name or default_backup_name(scope.end_ts, scope.kind)
     return Job(
         request,

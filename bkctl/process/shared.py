@@ -4,7 +4,8 @@ The values outlive the worker, and updating them needs no message:
 
     beats     the number of heartbeats from the worker's main thread
     waits     the number of active waits that have their own deadline (such as storage retries)
-    at_hand   the store or file being passed to RocksDB, for the error message if the worker dies
+    current_item   the store or file being passed to RocksDB, for the error message if the worker
+    dies
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class _Shared(ctypes.Structure):
     _fields_ = (
         ("beats", ctypes.c_uint64),
         ("waits", ctypes.c_uint32),
-        ("at_hand", ctypes.c_char * _NOTE_BYTES),
+        ("current_item", ctypes.c_char * _NOTE_BYTES),
     )
 
 
@@ -59,9 +60,9 @@ class Heartbeats:
         return bool(self._shared.waits)
 
     @property
-    def at_hand(self) -> str:
+    def current_item(self) -> str:
         """The store or file that the worker last reported reading; empty if it reported none."""
-        return bytes(self._shared.at_hand).decode("utf-8", "ignore")
+        return bytes(self._shared.current_item).decode("utf-8", "ignore")
 
     def own(self) -> None:
         """Make the calling thread the only one that can send heartbeats."""
@@ -87,4 +88,6 @@ class Heartbeats:
 
     def note(self, text: str) -> None:
         """Record the store or file that the worker is reading, truncated to fit."""
-        self._shared.at_hand = text.encode("utf-8", "replace").replace(b"\0", b"")[:_NOTE_BYTES]
+        self._shared.current_item = text.encode("utf-8", "replace").replace(b"\0", b"")[
+            :_NOTE_BYTES
+        ]

@@ -122,8 +122,8 @@ class Worker:
     def death(self) -> str:
         """A description of how the process exited and what it was reading at the time."""
         how = self.killed_for or processes.describe_exit(self.process.exitcode).how
-        at_hand = self.heartbeat.at_hand
-        return f"{how} (while reading {at_hand})" if at_hand else how
+        current_item = self.heartbeat.current_item
+        return f"{how} (while reading {current_item})" if current_item else how
 
     def reap(self) -> None:
         """Wait a limited time for the process to exit, kill it if necessary, and close its pipe."""

@@ -13,9 +13,9 @@ from bkctl.storage.url import StorageSpec, open_storage
 
 @contextmanager
 def counted_storage(
-    spec: StorageSpec, tell: Callable[[Sequence[OperationCounts]], None]
+    spec: StorageSpec, report_counts: Callable[[Sequence[OperationCounts]], None]
 ) -> Iterator[Storage]:
-    """Open a storage for the `with` block, and pass its operation counts to `tell` on exit.
+    """Open a storage for a `with` block; on exit, pass its operation counts to `report_counts`.
 
     Raises the same errors as `open_storage`.
     """
@@ -24,4 +24,4 @@ def counted_storage(
         with open_storage(spec, metrics) as storage:
             yield storage
     finally:
-        tell(metrics.snapshot())
+        report_counts(metrics.snapshot())

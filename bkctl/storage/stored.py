@@ -33,7 +33,7 @@ class StoredObject:
         """Wrap bytes that are already in memory."""
         return cls(read_bytes(data), len(data))
 
-    def whole(self) -> ByteStream:
+    def stream(self) -> ByteStream:
         """Return the single-use stream of the entire object, which is hashed as it is read."""
         return self._stream
 
@@ -46,7 +46,7 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """Return the object's SHA-256, first reading whatever the `whole` stream has not read."""
+        """Return the object's SHA-256, first reading whatever `stream` has not read."""
         self._stream.read_to_end()
         return self._hash.digest()
 
@@ -77,7 +77,7 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
             yield stored
         except CorruptionError:
             # The corruption may have happened in transit rather than in the stored object.
-            stored.whole().read_to_end()
+            stored.stream().read_to_end()
             checked.compare(storage, name)
             raise
         checked.compare(storage, name)

@@ -21,7 +21,7 @@ from bkctl.errors import ClusterError
 from bkctl.regions.region import Region
 from bkctl.sst.write.add_properties import FileTail
 from bkctl.tikv.deadline import Deadline, RetryCause
-from bkctl.tikv.pd import StoreInfo, told
+from bkctl.tikv.pd import StoreInfo, describe_rpc_error
 from bkctl.tikv.refusals import RegionRefusedError
 from bkctl.tikv.tikv import StoreClient
 
@@ -157,7 +157,7 @@ class Importer:
         try:
             self._stores.services_of(store_id).importer.Upload(requests(), timeout=timeout)
         except grpc.RpcError as e:
-            return told(e)
+            return describe_rpc_error(e)
         return ""
 
 
@@ -224,7 +224,7 @@ def _switch(
             stores.services_of(store.id).importer.SwitchMode(request, timeout=_MODE_TRY_SECONDS)
             return ""
         except grpc.RpcError as e:
-            problem = f"cannot switch the import mode of store {store.id} ({told(e)})"
+            problem = f"cannot switch the import mode of store {store.id} ({describe_rpc_error(e)})"
         try:
             deadline.wait(RetryCause.UNREACHABLE, problem)
         except ClusterError as e:

@@ -289,7 +289,7 @@ class PdClient:
                 answer = ask(stub, min(_TRY_SECONDS, max(deadline.left, 0.1)))
             except grpc.RpcError as e:
                 refused = self._channels.tls_problem(leader, min(_TLS_SECONDS, deadline.left))
-                problem = f"PD at {leader} does not answer ({refused or told(e)})"
+                problem = f"PD at {leader} does not answer ({refused or describe_rpc_error(e)})"
             else:
                 if refusals or not answer.header.HasField("error"):
                     return answer
@@ -323,7 +323,7 @@ class PdClient:
                 pdpb_pb2.GetMembersRequest(), timeout=min(_TRY_SECONDS, share)
             )
         except (grpc.RpcError, ValueError) as e:
-            return f"PD does not answer ({told(e)})"
+            return f"PD does not answer ({describe_rpc_error(e)})"
         if answer.header.HasField("error"):
             return answer.header.error.message
         if not answer.leader.client_urls:
@@ -338,7 +338,7 @@ class PdClient:
         return None
 
 
-def told(error: Exception) -> str:
+def describe_rpc_error(error: Exception) -> str:
     """Return a short, one-line description of a failed gRPC call."""
     import grpc
 

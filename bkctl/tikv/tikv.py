@@ -19,7 +19,7 @@ from bkctl.errors import ClusterError
 from bkctl.regions.region import Peer, Region
 from bkctl.tikv.deadline import RetryCause
 from bkctl.tikv.messages import context_of, read_region
-from bkctl.tikv.pd import PdClient, StoreInfo, told
+from bkctl.tikv.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.tikv.refusals import AnswerTooLargeError, RegionRefusedError, refusal_of
 
 if TYPE_CHECKING:
@@ -160,7 +160,8 @@ class StoreClient:
         try:
             response = method(services)(request, timeout=timeout)
         except grpc.RpcError as e:
-            problem = f"region {region.id}: store {peer.store_id} does not answer ({told(e)})"
+            cause = describe_rpc_error(e)
+            problem = f"region {region.id}: store {peer.store_id} does not answer ({cause})"
             code = e.code().name if isinstance(e, grpc.Call) else ""
             if code == "RESOURCE_EXHAUSTED":
                 raise AnswerTooLargeError(problem) from None

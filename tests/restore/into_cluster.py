@@ -119,19 +119,19 @@ def run_round(archive: Archive, seed: int, folder: Path) -> str:
             assert cluster.contents() == archive.contents[1], told
             assert cluster.is_normal, told
             return "restored"
-        is_begun = any((folder / "state").rglob("restore-*"))
+        is_started = any((folder / "state").rglob("restore-*"))
         # Before it listens to signals they end it without a word.
-        is_mute = process.returncode == -9 or (process.returncode < 0 and not is_begun)
+        is_mute = process.returncode == -9 or (process.returncode < 0 and not is_started)
         assert is_mute or process.returncode in ((1, 130, 143) if stopped else (1,)), told
         assert is_mute or err.strip(), told
         was_normal = cluster.is_normal
         cluster.faults.stop()
         assert was_normal or is_mute or "by itself" in err, told
-        again = restore(archive, cluster, folder, "--verify", *(["--resume"] if is_begun else []))
+        again = restore(archive, cluster, folder, "--verify", *(["--resume"] if is_started else []))
         assert again.code == 0, f"{told}\nthen {again.stdout}{again.stderr}"
         assert cluster.contents() == archive.contents[1], told
         assert cluster.is_normal, told
-        return "resumed" if is_begun else "begun anew"
+        return "resumed" if is_started else "begun anew"
 
 
 def _strike(folder: Path, process: subprocess.Popen[str], draw: random.Random) -> None:

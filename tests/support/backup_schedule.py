@@ -130,4 +130,4 @@ def store_shows(path: Path, end_ts: int = 2**64 - 1) -> Pairs:
 
 def by_timestamps(base: Base, stores: object, doubt: str) -> TimestampEligibility:
     """Stands in for `prove` where all that is proven is what the base is complete through."""
-    return TimestampEligibility(base.whole)
+    return TimestampEligibility(base.eligible_keys)

@@ -106,7 +106,9 @@ def _notes(meta: BackupMeta, missing: Sequence[str], wanted: TableFilter | None)
     elif missing:
         shown = ", ".join(missing[:_SHOWN])
         more = f" and {len(missing) - _SHOWN:,} more" if len(missing) > _SHOWN else ""
-        notes.append(f"br will not restore tables whose data is not here as a whole: {shown}{more}")
+        notes.append(
+            f"br will not restore tables whose data is not fully in this backup: {shown}{more}"
+        )
     if meta.tables is not None and not meta.tables.new_collations:
         notes.append(
             "the backup does not contain the table mysql.tidb, which records whether new "

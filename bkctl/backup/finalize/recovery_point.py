@@ -55,7 +55,7 @@ def with_recovery_points(
     recovery_points = RecoveryPoints.of(
         [(end_ts, ALL_KEYS), *((limit, KeySet.of([keys])) for keys, limit in limited_ranges)]
     )
-    return recovery_points.told(covered)
+    return recovery_points.annotate(covered)
 
 
 def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
@@ -108,9 +108,10 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
         return end_ts  # unversioned data is as of the time of reading, whatever `end_ts` is
     if is_clock_behind(job, newest_commit_ts):
         return 1  # `end_ts` may be far older than it seems, and GC may have removed its versions
-    snapshot_ts = compose(int(job.begun * 1000))
+    snapshot_ts = compose(int(job.start_time * 1000))
     last_active_ts = min(
-        (_last_active_ts(source, job.begun) for source in job.stores.sources), default=snapshot_ts
+        (_last_active_ts(source, job.start_time) for source in job.stores.sources),
+        default=snapshot_ts,
     )
     if len(job.stores.sources) == 1:
         last_active_ts = max(
@@ -118,7 +119,7 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
         )  # a copy's file times are unreliable
     # GC may have removed the newest commits, so earlier backups also show what time was reached.
     earlier_backups_ts, trusted_clock_ts = (
-        max(job.base.reached, job.base.through.least(job.base.there)),
+        max(job.base.reached, job.base.through.least(job.base.covered_keys)),
         snapshot_ts - _MAX_CLOCK_ERROR,
     )
     if is_older_than_base(job.stores, job.base):
@@ -138,7 +139,7 @@ def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
     written_at = [source.written_at for source in job.stores.sources]
     if newest_commit_ts != MAX_TS:
         written_at.append(physical_ms(newest_commit_ts) / 1000)
-    return max(written_at) > job.begun + _GC_LIFE_TIME
+    return max(written_at) > job.start_time + _GC_LIFE_TIME
 
 
 def is_older_than_base(stores: Stores, base: Base) -> bool:

@@ -64,7 +64,7 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
         ranges=RangeCounts(len(plan.ranges), done, failed, len(plan.skipped)),
         storage=str(request.storage),
         codec=request.compression.codec,
-        started_at=job.begun,
+        started_at=job.start_time,
         resumed=resumed,
         base=job.base.name,
         base_end_ts=job.base.start_ts if job.base.name else 0,
@@ -173,7 +173,7 @@ def with_statistics(report: Report, result: RunResult) -> Report:
     )
 
 
-def failed_report(request: BackupRequest, error: BkctlError, begun: float) -> Report:
+def failed_report(request: BackupRequest, error: BkctlError, start_time: float) -> Report:
     """Build a report that contains only `error`, for a run that failed before
     it produced a report.
     """
@@ -185,11 +185,11 @@ def failed_report(request: BackupRequest, error: BkctlError, begun: float) -> Re
         start_ts=scope.start_ts,
         end_ts=scope.end_ts,
         store_id=request.store_id or 0,
-        seconds=round(time.time() - begun, 3),
+        seconds=round(time.time() - start_time, 3),
         errors=(RangeError(0, scope.start_key, scope.end_key, error.kind, str(error)),),
         storage=str(request.storage),
         codec=request.compression.codec,
-        started_at=begun,
+        started_at=start_time,
     )
 
 

@@ -54,23 +54,23 @@ class Base(Struct, frozen=True):
     """The base backup `name`, or an empty name for a full backup. `note` explains the choice.
 
     The base ends at `start_ts` and depends on the backups in `chain`. It covers the raw user keys
-    `there`, with the recovery points `through`. For the subset `whole`, commit timestamps identify
-    all later changes; the other keys are compared with the base, and `doubt` gives the reason.
-    `sums` are the digests of its key ranges, and `contents` those of RawKV data without timestamps.
-    Without a base, `reached` is a timestamp that earlier backups prove the cluster has passed.
-    `sha256` is the hash of the base's backupmeta.
+    `covered_keys`, with the recovery points `through`. For the subset `eligible_keys`, commit
+    timestamps identify all later changes; the other keys are compared with the base, and
+    `comparison_reason` gives the reason. `sums` are the digests of its key ranges, and `contents`
+    those of RawKV data without timestamps. Without a base, `reached` is a timestamp that earlier
+    backups prove the cluster has passed. `sha256` is the hash of the base's backupmeta.
     """
 
     start_ts: int
     name: str
     note: str
-    whole: KeySet = ALL_KEYS
-    there: KeySet = ALL_KEYS
+    eligible_keys: KeySet = ALL_KEYS
+    covered_keys: KeySet = ALL_KEYS
     through: RecoveryPoints = NOT_COMPLETE
     chain: tuple[str, ...] = ()
     lineages: tuple[StoreLineage, ...] = ()
     sums: tuple[Content, ...] = ()
-    doubt: str = ""
+    comparison_reason: str = ""
     contents: tuple[Content, ...] = ()
     reached: int = 0
     sha256: bytes = b""
@@ -173,7 +173,7 @@ def _build_on(
         loaded = load_chain(storage, chain)
         links, coverage = loaded.links, loaded.coverage
         if not _usable_keys(coverage, subject, found.facts.end_ts or 0):
-            has_keys = coverage.whole & KeySet.of([subject.window])
+            has_keys = coverage.complete_keys & KeySet.of([subject.window])
             problem = "may be missing writes" if has_keys else "covers none of these keys"
             reason = f"{found.name} {problem}"
             continue
@@ -220,8 +220,8 @@ def _create_base(
         end_ts,
         found.name,
         f"builds on {found.name}",
-        whole=coverage.whole & coverage.through.since(end_ts),
-        there=coverage.whole,
+        eligible_keys=coverage.complete_keys & coverage.through.since(end_ts),
+        covered_keys=coverage.complete_keys,
         through=coverage.through,
         chain=tuple(backup.name for backup in chain),
         lineages=link.lineages,
@@ -236,8 +236,8 @@ def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) 
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
         # Keys are compared with the base if timestamps are not enough.
-        return coverage.whole & window
-    return coverage.whole & coverage.through.since(end_ts) & window
+        return coverage.complete_keys & window
+    return coverage.complete_keys & coverage.through.since(end_ts) & window
 
 
 def find_base_of_window(

@@ -43,7 +43,7 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
             held += own
             if digest and own == (keys,):
                 found.append(Content(keys, digest))
-    found += (Content(keys, nothing) for keys in (coverage.whole - KeySet.of(held)).ranges)
+    found += (Content(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges)
     return tuple(sorted(found, key=_start_of))
 
 

@@ -91,9 +91,9 @@ def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> Ti
         if backdated
         else ""
     )
-    if base.there - base.whole:
+    if base.covered_keys - base.eligible_keys:
         reason = reason or f"{base.name} may be missing writes from before its end timestamp"
-    return TimestampEligibility(base.whole - backdated, reason)
+    return TimestampEligibility(base.eligible_keys - backdated, reason)
 
 
 def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:

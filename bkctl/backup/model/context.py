@@ -45,7 +45,7 @@ class RunContext(Struct, frozen=True):
 
 
 class Job(Struct, frozen=True):
-    """A backup whose scope and name are fixed; `begun` is its start time in Unix seconds.
+    """A backup whose scope and name are fixed; `start_time` is its start time in Unix seconds.
 
     With `resumes`, the incomplete backup of that name is resumed. With `reads_all`, an incremental
     backup also reads the ranges that cannot have changed. `knows_gc` means that the GC safe point
@@ -64,7 +64,7 @@ class Job(Struct, frozen=True):
     storage: Storage
     name: str
     base: Base
-    begun: float
+    start_time: float
     records: str = CHECKPOINT_FOLDER
     home: ClusterRegions | None = None
     resumes: bool = False

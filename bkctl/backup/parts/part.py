@@ -266,7 +266,7 @@ def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
     planned = {brange.region.id for brange in own.ranges}
     minority = tuple(each for each in chosen.minority if each in planned)
     if scope.kind == "incr":
-        own = since_base(own, job.base.there, job.base.unchecked, scope.has_plain_keys)
+        own = since_base(own, job.base.covered_keys, job.base.unchecked, scope.has_plain_keys)
     own, reads = plan_store_reads(own, job)
     cover = _own_cover(own, scope)
     # The TiDB meta keys may be backed up by another store.

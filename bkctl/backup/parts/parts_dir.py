@@ -119,7 +119,7 @@ class PartsFolder:
         name = self._object(f"store-{store_id}.report.json")
         try:
             with open_stored(self.storage, name, _MAX_REPORT_BYTES) as stored:
-                return Report.read(stored.whole(), name)
+                return Report.read(stored.stream(), name)
         except (NotFoundError, CorruptionError):
             return None
 

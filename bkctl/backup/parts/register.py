@@ -54,7 +54,7 @@ class Joining:
     """A `bkctl.cluster.stores.Elect` callback, called once the store snapshot and Raft log are
     open.
 
-    Its locks are released when `held` closes. `begun` is a time before the snapshot, in Unix
+    Its locks are released when `held` closes. `start_time` is a time before the snapshot, in Unix
     seconds.
     """
 
@@ -62,13 +62,18 @@ class Joining:
         self,
         request: BackupRequest,
         storage: Storage,
-        begun: float,
+        start_time: float,
         waiting: Waiting,
         notify: Callable[[str], None],
         held: contextlib.ExitStack,
     ) -> None:
         self._request, self._storage = request, storage
-        self._started_at, self._waiting, self._notify, self._held = begun, waiting, notify, held
+        self._started_at, self._waiting, self._notify, self._held = (
+            start_time,
+            waiting,
+            notify,
+            held,
+        )
         self._joined: tuple[Scope, Base, _StateFiles] | None = None
         self._quorum: Quorum | None = None
 

@@ -218,7 +218,7 @@ class _Sealing:
         regions = Regions(chosen.region_map, chosen.skipped, chosen)
         plan = plan_regions(regions, keys, None, is_raw=self._plain)
         if settings.kind == "incr":
-            plan = since_base(plan, base.there, base.unchecked, self._plain)
+            plan = since_base(plan, base.covered_keys, base.unchecked, self._plain)
         cover = compute_coverage(plan, KeySet((settings.window,)), settings.start_ts, self._plain)
         return plan, cover
 
@@ -331,7 +331,7 @@ class _Sealing:
         for state, ranges in zip(quorum.states, views, strict=True):
             own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
             recovery_points += self._recovery_points_of_store(state, own)
-        return RecoveryPoints.of(recovery_points).told(cover.covered)
+        return RecoveryPoints.of(recovery_points).annotate(cover.covered)
 
     def _recovery_points_of_store(
         self, state: PartState, own: KeySet

@@ -100,14 +100,16 @@ def plan_reads(
         ranges = (structs.replace(brange, takes_all=True) for brange in plan.ranges)
         plan = structs.replace(plan, ranges=tuple(ranges))
     elif base.name:
-        plan = since_base(plan, base.there, base.whole, scope.has_plain_keys)
+        plan = since_base(plan, base.covered_keys, base.eligible_keys, scope.has_plain_keys)
         if full_count := sum(brange.takes_all for brange in plan.ranges):
             notes.append(
                 f"{full_count} ranges are backed up in full, because base backup {base.name} "
                 "does not cover them"
             )
         if compared := sum(brange.is_compared for brange in plan.ranges):
-            notes.append(f"{compared} ranges are compared with {base.name}, as {base.doubt}")
+            notes.append(
+                f"{compared} ranges are compared with {base.name}, as {base.comparison_reason}"
+            )
     asked = scope.asked
     if scope.keys is not None:
         plan = limited_to(plan, asked, scope.has_plain_keys)

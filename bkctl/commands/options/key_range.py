@@ -76,7 +76,7 @@ class KeyOptions(OptionGroup, frozen=True):
         last = self._parse("--end-key", self.end_key, names)
         if self.end_key is None and self.start_key is not None:
             with _naming("--start-key"):
-                first, last = names.whole(self.start_key.strip()) or (first, last)
+                first, last = names.key_range(self.start_key.strip()) or (first, last)
         return _checked(first, last)
 
     def _parse(self, name: str, text: str | None, names: NamedKeys | None = None) -> bytes:

@@ -122,7 +122,7 @@ def _record_outcome(document: object, result: CopyResult) -> None:
             files=each.files,
             size=each.size,
         )
-    tasks.tell(
+    tasks.record_result(
         document,
         name=copied[0].name if len(copied) == 1 else "",
         files=sum(backup.files for backup in copied),

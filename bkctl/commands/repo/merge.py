@@ -154,7 +154,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
             f"the backup chain never covered keys {result.chain.uncovered}, so they are not merged"
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
-    tasks.tell(
+    tasks.record_result(
         document := _document(result),
         name=result.name,
         files=len(result.chain.files),

@@ -80,7 +80,7 @@ def remove(
                 log.detail("removed", f"{decision.name}: removed", name=decision.name)
         finally:
             gone = [decision for decision in plan.removals if decision.name in removed]
-            tasks.tell(
+            tasks.record_result(
                 document(plan, removed),
                 files=sum(decision.objects for decision in gone),
                 size=sum(decision.size for decision in gone),

@@ -218,7 +218,7 @@ def _record_outcome(found: list[Verification], document: object) -> None:
             bytes_read=each.checked_bytes,
             seconds=each.seconds,
         )
-    tasks.tell(
+    tasks.record_result(
         document,
         name=found[0].name if len(found) == 1 else "",
         files=sum(each.files for each in found),

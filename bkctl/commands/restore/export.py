@@ -251,7 +251,7 @@ def export(
         with contents as found:
             naming.use(TableNames.of(found.schemas.tables))
             if dry_run:
-                destination.is_begun(resumes=resume)
+                destination.is_started(resumes=resume)
                 report = plan_export(request, found)
             else:
                 listener = with_job_count_notice(
@@ -260,7 +260,7 @@ def export(
                 report = export_rows(
                     request, found, destination, executor, listener, stop.is_asked, options.notify
                 )
-    tell(report, as_json=output.json)
+    print_report(report, as_json=output.json)
     if report.is_cancelled:
         raise CancelledError(
             stop.signum, "to continue the export, run the same command with --resume"
@@ -349,13 +349,13 @@ def exit_code(report: ExportReport) -> int:
     return _MINORITY if report.minority else 0
 
 
-def tell(report: ExportReport, *, as_json: bool) -> None:
+def print_report(report: ExportReport, *, as_json: bool) -> None:
     """Print an export's result or plan, log its warnings, and record it for hooks and metrics."""
     if redaction.is_on():
         report = without_names(report)
     _warn(report)
     document = export_document(report)
-    tasks.tell(
+    tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),
         size=report.size,

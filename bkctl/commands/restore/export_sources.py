@@ -91,7 +91,7 @@ def stores_to_read(
         first = structs.replace(first, salvages=True)
     if at is None:
         check_clock(store.path for store in (first, *others))
-        original_ts = destination.begun().get("end_ts") if request.resume else None
+        original_ts = destination.saved_settings().get("end_ts") if request.resume else None
         at = original_ts if isinstance(original_ts, int) else parse_timestamp("now")
     return BackupRequest(
         source=first,

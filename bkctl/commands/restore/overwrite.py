@@ -59,7 +59,7 @@ def put_back(
         message = f"the backup does not cover keys {result.uncovered}, so they are left unchanged"
         log.warning("gaps", message, gaps=len(result.uncovered.ranges))
     document = _document(request, result, dry_run=dry_run)
-    tasks.tell(document, name=result.backups[-1])
+    tasks.record_result(document, name=result.backups[-1])
     if as_json:
         print_json(document)
     else:

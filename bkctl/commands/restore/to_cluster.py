@@ -130,7 +130,7 @@ def record_restore_result(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
     """Record the result of any kind of restore for hooks and metrics."""
-    tasks.tell(
+    tasks.record_result(
         document,
         name=plan.chain[-1].name,
         files=len(plan.files),

@@ -1,7 +1,7 @@
 """Provide hooks and metrics for commands other than backup and seal.
 
 The hook options are added to these commands automatically, and each command records its result with
-`tell`. Every outcome after option parsing is reported, except in a dry run.
+`record_result`. Every outcome after option parsing is reported, except in a dry run.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _CurrentRun:
     outcome = CommandOutcome("", "")
 
 
-def tell(
+def record_result(
     result: object,
     *,
     name: str = "",

@@ -56,7 +56,7 @@ class Destination:
         """The URL of the directory, for messages."""
         return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
 
-    def begun(self) -> Mapping[str, object]:
+    def saved_settings(self) -> Mapping[str, object]:
         """Return the settings of the unfinished export in this directory, or {}
         if there is none.
         """
@@ -65,7 +65,7 @@ class Destination:
 
     def unfinished_export_source(self) -> str | None:
         """Return the name of the backup that an unfinished export reads, or None."""
-        backups = self.begun().get("backups")
+        backups = self.saved_settings().get("backups")
         return str(backups[-1]) if isinstance(backups, list) and backups else None
 
     @contextlib.contextmanager
@@ -78,7 +78,7 @@ class Destination:
         RepositoryLockedError if another run is writing to it. `notify` receives a message about a
         stale lock.
         """
-        if self.is_begun(resumes=resumes):
+        if self.is_started(resumes=resumes):
             self._check_same(settings)
         else:
             self.backup_dir.claim(claim_info(_COMMAND, settings))
@@ -86,7 +86,7 @@ class Destination:
         with repository_lock(self.storage, _COMMAND, notify=notify, of=lockable) as self._lock:
             yield
 
-    def is_begun(self, *, resumes: bool) -> bool:
+    def is_started(self, *, resumes: bool) -> bool:
         """Return whether there is an export to resume; raise UsageError for any other contents."""
         present = {info.name.removeprefix(self._named("")) for info in self.backup_dir.list_files()}
         if METADATA in present:
@@ -96,7 +96,7 @@ class Destination:
             )
         if not present:
             return False
-        if META_NAME in present or not self.begun():
+        if META_NAME in present or not self.saved_settings():
             raise UsageError(
                 f"{self.where}: the directory is not empty ({min(present)}); specify a new or "
                 "empty directory with --to"
@@ -109,13 +109,13 @@ class Destination:
         return True
 
     def _check_same(self, settings: Mapping[str, object]) -> None:
-        begun = self.begun()
-        for name in dict.fromkeys([*settings, *begun]):
-            if begun.get(name) != settings.get(name):
+        saved = self.saved_settings()
+        for name in dict.fromkeys([*settings, *saved]):
+            if saved.get(name) != settings.get(name):
                 shown = _SHOWN.get(name, f"--{name.replace('_', '-')}")
                 raise UsageError(
                     f"{self.where}: cannot resume the export: it was started with {shown} "
-                    f"{_text(begun.get(name))}, but this run has {_text(settings.get(name))}. Use "
+                    f"{_text(saved.get(name))}, but this run has {_text(settings.get(name))}. Use "
                     "the original settings, or specify another directory with --to"
                 )
 

@@ -75,7 +75,7 @@ class ChainContents:
         }
         self.notes = reader.all_warnings
         self.notes += self._gaps(reader)
-        keys = self.tables.keys & reader.coverage.whole
+        keys = self.tables.keys & reader.coverage.complete_keys
         self.ranges = [_range_of(each, self.has_plain_keys) for each in keys.ranges]
 
     def size_of(self, brange: BackupRange) -> int:
@@ -125,7 +125,7 @@ class ChainContents:
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
         """Yield a note for each gap in the chain; raise UsageError unless gaps are allowed."""
-        missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.whole
+        missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.complete_keys
         lines = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
         if lines and not self._request.allow_gaps:
             more = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""

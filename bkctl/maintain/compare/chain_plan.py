@@ -98,7 +98,7 @@ class ChainPlan:
         Keys for which the chain is incomplete are left out.
         """
         of_files = (keys for of_backup in self._sorted_files for keys in of_backup.ranges())
-        wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.whole
+        wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.complete_keys
         for keys in wanted.ranges:
             for start, end in pairwise(self._cut(keys)):
                 yield self._segment(KeyRange(start, end))

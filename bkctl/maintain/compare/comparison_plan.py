@@ -154,7 +154,7 @@ def _single_backup_segments(
     for segment in segments:
         start_ts = _start_of(segment, snapshot.start_ts, covered)
         if start_ts and snapshot.has_plain_keys:
-            continue  # without timestamps, unchanged data in the base cannot be told apart
+            continue  # without timestamps, unchanged data in the base cannot be identified
         yield segment, replace(snapshot, start_ts=start_ts, decided=_decided_in(segment, decided))
 
 
@@ -166,8 +166,8 @@ def _outside_chain(
         keys = KeyRange(segment.start_key, segment.end_key)
         if chain is None:
             yield segment
-        elif not chain.coverage.whole.has(keys):
-            for left in (KeySet((keys,)) - chain.coverage.whole.within(keys)).ranges:
+        elif not chain.coverage.complete_keys.has(keys):
+            for left in (KeySet((keys,)) - chain.coverage.complete_keys.within(keys)).ranges:
                 yield replace(segment, start_key=left.start_key, end_key=left.end_key)
 
 

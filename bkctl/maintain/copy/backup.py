@@ -44,13 +44,13 @@ class WantedFile(Struct, frozen=True):
 class CopyContext(Struct, frozen=True):
     """The resources and callbacks of a copy.
 
-    `folder` holds temporary files. `take` applies the rate limit before bytes are read, `tell`
-    receives the size of each finished file, and `is_cancelled` says whether to stop.
+    `folder` holds temporary files. `take` applies the rate limit before bytes are read,
+    `report_bytes` receives the size of each finished file, and `is_cancelled` says whether to stop.
     """
 
     folder: Path
     take: Callable[[int], None]
-    tell: Callable[[int], None]
+    report_bytes: Callable[[int], None]
     is_cancelled: Callable[[], bool]
 
 
@@ -126,7 +126,7 @@ class BackupCopy:
         elif what := self.copy_file(file, self._staging / f"{number:08d}"):
             self._findings.append(Finding(file.name, None, what))
             return
-        self._means.tell(file.size)
+        self._means.report_bytes(file.size)
 
     def _copy_report_and_tags(self) -> None:
         """Copy report.json and tags.json, or remove them from the target if the source has none."""

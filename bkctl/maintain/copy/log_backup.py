@@ -72,7 +72,7 @@ class LogCopy:
             number, file = numbered
             if problem := copier.copy_file(file, staging / f"{number:08d}"):
                 return Finding(file.name, None, f"{problem}. If br log truncate ran, copy again")
-            self._means.tell(file.size)
+            self._means.report_bytes(file.size)
             return None
 
         findings = tuple(filter(None, map_concurrently(copy_one, enumerate(new))))

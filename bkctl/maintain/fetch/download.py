@@ -114,7 +114,7 @@ class ReadyFile(Struct, frozen=True):
 
 
 class FileFetcher:
-    """Fetches backup files into the directory `staging`, reusing local copies in `at_hand`.
+    """Fetches backup files into the directory `staging`, reusing local copies in `local_files`.
 
     `local_root` is the storage's directory if the storage is local. `verify` checks each file's
     SHA-256, and `cipher` decrypts encrypted files. `take` is called before each read to enforce
@@ -129,12 +129,12 @@ class FileFetcher:
         *,
         verify: bool,
         cipher: Cipher | None = None,
-        at_hand: LocalFileCache | None = None,
+        local_files: LocalFileCache | None = None,
         rate: int | None = None,
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> None:
         self._cipher = cipher
-        self._at_hand = at_hand
+        self._local_files = local_files
         self._take = take
         # Use small chunks at low rates, to avoid bursts.
         self._chunk = _CHUNK if rate is None else max(_MIN_CHUNK, min(_CHUNK, rate // 8))
@@ -202,21 +202,21 @@ class FileFetcher:
             if self._verify:
                 _check_hash(file, self._hash_file(path, lambda data: data, self._take))
             return FetchMethod.LINKED
-        if self._at_hand is not None and self._take_kept(self._at_hand, file, path):
+        if self._local_files is not None and self._take_kept(self._local_files, file, path):
             return FetchMethod.KEPT
         with self._storage.open(planned.object_name) as reader:
             _check_size(file, reader.size)
             self._fetch_from(reader, planned, path)
         return FetchMethod.FETCHED
 
-    def _take_kept(self, at_hand: LocalFileCache, file: BackupFile, path: Path) -> bool:
+    def _take_kept(self, local_files: LocalFileCache, file: BackupFile, path: Path) -> bool:
         """Link a local file from an earlier restore if it matches; return whether one did."""
-        if at_hand.take(file.sha256, path):
+        if local_files.take(file.sha256, path):
             if self._hash_file(path, self._decrypting(file)) == file.sha256:
                 return True
             path.unlink()
-            at_hand.forget(file.sha256)
-        older = at_hand.older(file.sha256)
+            local_files.forget(file.sha256)
+        older = local_files.older(file.sha256)
         if older is None or not _link_file(older, path):
             return False
         if not self._verify or self._hash_file(path, self._decrypting(file)) == file.sha256:
@@ -226,12 +226,12 @@ class FileFetcher:
 
     def _fetch_from(self, reader: RandomReader, planned: PlannedFile, path: Path) -> None:
         file = planned.file
-        if self._at_hand is None or not file.sha256:
+        if self._local_files is None or not file.sha256:
             digest = self._copy(reader, path, file)
             if self._verify:
                 _check_hash(file, digest)
             return
-        partial_path = self._at_hand.begin(file.sha256, planned.number)
+        partial_path = self._local_files.begin(file.sha256, planned.number)
         is_continued = partial_path.exists() and partial_path.stat().st_size > 0
         digest = self._copy(reader, partial_path, file)
         if is_continued and digest != file.sha256:
@@ -240,8 +240,8 @@ class FileFetcher:
         if self._verify and digest != file.sha256:
             partial_path.unlink()
             _check_hash(file, digest)
-        self._at_hand.finish(file.sha256, partial_path)
-        if not self._at_hand.take(file.sha256, path):
+        self._local_files.finish(file.sha256, partial_path)
+        if not self._local_files.take(file.sha256, path):
             raise StorageError(
                 f"{partial_path.parent}: the downloaded copy of {planned.shown_name} has "
                 "disappeared; check whether another process removes files from this directory"

@@ -48,8 +48,8 @@ _OWN_WRITER = "bkctl "
 class MergeChain(Struct, frozen=True):
     """The backups to merge, oldest first, their files, and the key ranges of the merged backup.
 
-    If there are `findings`, there are no ranges. `whole` are the keys for which the chain is
-    complete, and `through` their recovery points. `holes` describe the keys for which it is
+    If there are `findings`, there are no ranges. `complete_keys` are the keys for which the chain
+    is complete, and `through` their recovery points. `holes` describe the keys for which it is
     incomplete. `lineages` are those of the last backup. `gaps` and `skipped` were left out by one
     backup and not covered by a later one. `has_schemas` means that the chain contains all of TiDB's
     meta keys.
@@ -62,7 +62,7 @@ class MergeChain(Struct, frozen=True):
     gaps: tuple[KeyRange, ...] = ()
     skipped: tuple[Skipped, ...] = ()
     api_version: int = 0
-    whole: KeySet = NO_KEYS
+    complete_keys: KeySet = NO_KEYS
     holes: tuple[str, ...] = ()
     uncovered: KeySet = NO_KEYS
     has_schemas: bool = False
@@ -147,10 +147,12 @@ def read_chain(
         tuple(files),
         () if findings else tuple(plan_ranges(files, is_raw=plain)),
         tuple(findings),
-        (KeySet.of(gap for report in reports for gap in report.gaps) - coverage.whole).ranges,
-        _skipped(reports, coverage.whole),
+        (
+            KeySet.of(gap for report in reports for gap in report.gaps) - coverage.complete_keys
+        ).ranges,
+        _skipped(reports, coverage.complete_keys),
         last.api_version,
-        coverage.whole,
+        coverage.complete_keys,
         holes,
         coverage.uncovered,
         cipher is None and not family and _has_schemas(links, coverage),
@@ -193,7 +195,7 @@ def _family_of(storage: Storage, links: Sequence[LoadedBackup]) -> str:
 
 def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
     """Return whether the chain contains all of TiDB's meta keys. No other keys are read."""
-    covered = tuple(CoveredKeys(keys, 0) for keys in coverage.whole.ranges)
+    covered = tuple(CoveredKeys(keys, 0) for keys in coverage.complete_keys.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False
     layers = [

@@ -343,11 +343,11 @@ def _report(
         resumed=len(finished),
         merged_from=chain.names,
         merged_sha256=facts.sha256,
-        covered=chain.through.told(CoveredKeys(keys, 0) for keys in chain.whole.ranges),
+        covered=chain.through.annotate(CoveredKeys(keys, 0) for keys in chain.complete_keys.ranges),
         complete_through=chain.through.least(chain.window),
         uncovered=tuple(
             UncoveredKeys(keys, 0, "the backup chain did not cover these keys")
-            for keys in (chain.window - chain.whole).ranges
+            for keys in (chain.window - chain.complete_keys).ranges
         ),
         notes=chain.holes,
         lineages=chain.lineages,

@@ -341,7 +341,7 @@ class Verifier:
         known = sum(each.name in self._so_far for each in chain)
         so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
         for link in load_chain(self._storage, chain[known:]).links:
-            so_far = self._so_far[link.name] = so_far.then(link)
+            so_far = self._so_far[link.name] = so_far.with_link(link)
         return so_far
 
     def _check_jobs(self, name: str, meta: BackupMeta) -> list[CheckJob]:

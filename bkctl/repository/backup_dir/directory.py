@@ -149,7 +149,7 @@ class BackupDir:
         """
         try:
             with open_stored(self._storage, self.object_name(LOCK_NAME), _MAX_LOCK_BYTES) as stored:
-                return stored.whole().take(stored.size)
+                return stored.stream().take(stored.size)
         except NotFoundError:
             return None
 
@@ -363,7 +363,7 @@ class BackupDir:
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
             with open_stored(self._storage, name, _MAX_REPORT_BYTES) as stored:
-                return Report.read(stored.whole(), where, figures_only=figures_only)
+                return Report.read(stored.stream(), where, figures_only=figures_only)
         except NotFoundError:
             return None
 

@@ -62,7 +62,7 @@ class RecoveryPoints(Struct, frozen=True):
             return 0
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
-    def told(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
+    def annotate(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
         """Split the `covered` ranges by recovery point and return them with `through` set."""
         found: list[CoveredKeys] = []
         for each in covered:

@@ -61,7 +61,7 @@ class _EntryReader(Generic[_T]):
     def read(self, inline_field: int, index_field: int) -> Iterator[_T]:
         with self._backup_dir.open_meta() as stored:
             nodes: list[tuple[int, int]] = []
-            stream = stored.whole()
+            stream = stored.stream()
             for field in iter_fields(stream, stored.size, self._source):
                 if field.is_bytes and field.number == inline_field:
                     yield self._decode(stream, field.start + field.size, self._source)
@@ -86,6 +86,6 @@ class _EntryReader(Generic[_T]):
             )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:
-            yield from self._read_node(stored.whole(), stored.size, where, depth + 1)
+            yield from self._read_node(stored.stream(), stored.size, where, depth + 1)
             if entry.sha256 and stored.sha256() != entry.sha256:
                 raise CorruptionError(f"{where} does not have the SHA-256 that was recorded for it")

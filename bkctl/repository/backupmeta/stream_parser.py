@@ -86,7 +86,7 @@ class _Walk:
         self._index = 0
 
     def run(self, stored: StoredObject) -> backup_pb2.BackupMeta:
-        stream = stored.whole()
+        stream = stored.stream()
         head = bytearray()
         indexes: list[tuple[int, int, int]] = []
         for field in iter_fields(stream, stored.size, self._source):

@@ -93,14 +93,14 @@ class Hole(Struct, frozen=True):
 
 
 class ChainCoverage(Struct, frozen=True):
-    """The keys for which a chain is complete (`whole`) at its end timestamp.
+    """The keys for which a chain is complete (`complete_keys`) at its end timestamp.
 
     `usable` has, for each backup, the keys for which its files are used. `holes` are the gaps, and
     `uncovered` the requested keys that no backup covers. `through` has the recovery points. `scope`
     is the keys of the tables if br took the last backup, and otherwise all keys.
     """
 
-    whole: KeySet
+    complete_keys: KeySet
     usable: tuple[KeySet, ...]
     holes: tuple[Hole, ...]
     uncovered: KeySet
@@ -193,12 +193,12 @@ class ChainSoFar(Struct, frozen=True):
     """
 
     last: ChainLink | None = None
-    whole: KeySet = NO_KEYS
+    complete_keys: KeySet = NO_KEYS
     known: KeySet = NO_KEYS
     all_holes: tuple[Hole, ...] = ()
     through: RecoveryPoints = NOT_COMPLETE
 
-    def then(self, link: ChainLink) -> ChainSoFar:
+    def with_link(self, link: ChainLink) -> ChainSoFar:
         """Return the coverage after adding the next backup."""
         if link.is_of_tables:
             return self._within(link.window)._add_link(self._with_new_partitions(link))
@@ -207,27 +207,29 @@ class ChainSoFar(Struct, frozen=True):
     def _add_link(self, link: ChainLink) -> ChainSoFar:
         keys, in_full, holes = link.keys, link.in_full, self.all_holes
         since = keys - in_full
-        if self.last is not None and (gone := self.whole - keys):
+        if self.last is not None and (gone := self.complete_keys - keys):
             holes += (_create_hole(gone, link, self.last),)
         if baseless := since - self.known:
             holes += (_create_hole(baseless, self.last or link, link),)
         known = self.known | keys
         if link.is_of_tables and (incomplete := link.window - known):
             holes, known = (*holes, _create_hole(incomplete, link, link)), link.window
-        whole = in_full | (since & self.whole)
-        return ChainSoFar(link, whole, known, holes, self.through.after(link.covered))
+        complete_keys = in_full | (since & self.complete_keys)
+        return ChainSoFar(link, complete_keys, known, holes, self.through.after(link.covered))
 
     def _within(self, keys: KeySet) -> ChainSoFar:
         """Forget all other keys: their tables were dropped, or are outside the chain's scope."""
         holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
-        return replace(self, whole=self.whole & keys, known=self.known & keys, all_holes=holes)
+        return replace(
+            self, complete_keys=self.complete_keys & keys, known=self.known & keys, all_holes=holes
+        )
 
     def _with_new_partitions(self, link: ChainLink) -> ChainLink:
         """Mark as complete in `link` the partitions that were added to tables of the chain."""
         candidates = KeySet.of(
             keys
             for table, partitions in link.possibly_new
-            if all(map(self.whole.has, table.ranges))
+            if all(map(self.complete_keys.has, table.ranges))
             for keys in partitions.ranges
         )
         new = candidates - self.known
@@ -244,7 +246,9 @@ class ChainSoFar(Struct, frozen=True):
     def holes(self) -> tuple[Hole, ...]:
         """The gaps that remain."""
         return tuple(
-            replace(each, keys=left) for each in self.all_holes if (left := each.keys - self.whole)
+            replace(each, keys=left)
+            for each in self.all_holes
+            if (left := each.keys - self.complete_keys)
         )
 
     @property
@@ -255,14 +259,14 @@ class ChainSoFar(Struct, frozen=True):
 
 def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
     """Combine the coverage of a chain's backups, oldest first."""
-    end = reduce(ChainSoFar.then, links, ChainSoFar())
-    usable, left = [], end.whole
+    end = reduce(ChainSoFar.with_link, links, ChainSoFar())
+    usable, left = [], end.complete_keys
     for link in reversed(links):
         usable.append(left)
         left -= link.in_full
     scope = end.last.window if end.last is not None and end.last.is_of_tables else ALL_KEYS
     return ChainCoverage(
-        end.whole, tuple(usable[::-1]), end.holes, end.uncovered, end.through, scope
+        end.complete_keys, tuple(usable[::-1]), end.holes, end.uncovered, end.through, scope
     )
 
 

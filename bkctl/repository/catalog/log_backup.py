@@ -63,7 +63,7 @@ def read_data_files(backup_dir: BackupDir, metadata_name: str) -> Iterator[tuple
     """Yield the name and the size of each data file that a `.meta` file lists."""
     where = f"{backup_dir.where}: {metadata_name}"
     with backup_dir.open_index(metadata_name) as stored:
-        stream = stored.whole()
+        stream = stored.stream()
         for field in iter_fields(stream, stored.size, where):
             if field.is_bytes and field.number in _DATA_FILE_FIELDS:
                 numbers = _DATA_FILE_FIELDS[field.number]

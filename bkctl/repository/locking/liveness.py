@@ -41,7 +41,7 @@ def is_running(storage: Storage, claim: bytes, cluster_id: int, store_id: int) -
 def _holder(storage: Storage, lock: str) -> Holder | None:
     try:
         with open_stored(storage, lock, _MAX_LOCK_BYTES) as stored:
-            return parse_holder(stored.whole().take(stored.size))
+            return parse_holder(stored.stream().take(stored.size))
     except NotFoundError:
         return None
 

@@ -151,7 +151,7 @@ class ChainReader:
             keys = KeyRange(raw_key, raw_key + b"\0")
             if self._is_spanned_by_file(raw_key):
                 layers = [(self._contents[0], KeySet((keys,)))]
-            elif self.coverage.whole.has(keys):
+            elif self.coverage.complete_keys.has(keys):
                 layers = self._usable_layers()
             else:
                 return Answer(
@@ -213,7 +213,7 @@ class ChainReader:
         with self._reporting_corruption():
             if not start and not end and not self.is_partial:
                 return KeySet.of(keys for hole in self.coverage.holes for keys in hole.keys.ranges)
-            return KeySet.of([KeyRange(start, end)]) - self.coverage.whole
+            return KeySet.of([KeyRange(start, end)]) - self.coverage.complete_keys
 
     def _answer(self, number: int, version: Version) -> Answer:
         state = KeyState.FOUND

@@ -69,7 +69,7 @@ class RestoreCheckpoint:
         os.close(self._file)
 
     @property
-    def is_begun(self) -> bool:
+    def is_started(self) -> bool:
         """Whether an earlier run started writing to the cluster."""
         return bool(self._done)
 

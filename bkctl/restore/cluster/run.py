@@ -255,7 +255,7 @@ class _ClusterRestore:
                 "--into-nonempty if they are already restored), and omit it here."
             )
         if self._request.resume:
-            if not journal.is_begun:
+            if not journal.is_started:
                 raise UsageError(
                     "cannot resume: no unfinished restore of this backup into this cluster is "
                     f"recorded on this machine (checkpoint {journal.path}). If a newer backup has "
@@ -268,7 +268,7 @@ class _ClusterRestore:
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
         except UsageError as e:
-            if journal.is_begun:
+            if journal.is_started:
                 raise UsageError(
                     f"{e}. An earlier run of this restore did not finish: continue it with --resume"
                 ) from None

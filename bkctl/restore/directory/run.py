@@ -122,8 +122,8 @@ def _fetch(
     staging = folder / "files"
     staging.mkdir()
     older = target.older.files() if target.older is not None else {}
-    at_hand = LocalFileCache(folder / FETCHED, older)
-    at_hand.forget_all_but(planned.file.sha256 for planned in plan.files)
+    local_files = LocalFileCache(folder / FETCHED, older)
+    local_files.forget_all_but(planned.file.sha256 for planned in plan.files)
     bucket = request.rate_limit and TokenBucket(RateLimit(request.rate_limit, folder / "rate"))
     fetcher = FileFetcher(
         storage,
@@ -131,7 +131,7 @@ def _fetch(
         staging,
         verify=request.verify,
         cipher=request.cipher,
-        at_hand=at_hand,
+        local_files=local_files,
         rate=request.rate_limit,
         take=bucket.take if bucket else lambda nbytes: None,
     )

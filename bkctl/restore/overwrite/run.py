@@ -161,8 +161,8 @@ class _OverwriteRun:
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
             )
         else:
-            self._scope = OverwriteScope(asked & chain.coverage.whole)
-        self.uncovered = asked - chain.coverage.whole if what.tables is None else NO_KEYS
+            self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
+        self.uncovered = asked - chain.coverage.complete_keys if what.tables is None else NO_KEYS
         self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
         self.counts = Counts()
         self._passage = ScanProgress(chain.files, self._scope.keys, advance)

@@ -62,7 +62,7 @@ def find_overwrite_scope(
     `now` reads the target cluster. Raise UsageError if the restore would corrupt a table.
     """
     asked = KeySet.of([window])
-    covered = chain.coverage.whole
+    covered = chain.coverage.complete_keys
     _check_keyspaces(now, asked)
     if read_next_global_id(now) is None:
         if wanted is not None or (asked & TIDB_KEYS and _is_of_tidb(chain)):

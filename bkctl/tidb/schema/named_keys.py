@@ -75,7 +75,7 @@ class NamedKeys:
             )
         return found[0].raw_key
 
-    def whole(self, text: str) -> tuple[bytes, bytes] | None:
+    def key_range(self, text: str) -> tuple[bytes, bytes] | None:
         """Return the key range of the named table, its rows (`_r`) or an index; otherwise None.
 
         Raise UsageError for a table whose partitions are not adjacent in the key space.

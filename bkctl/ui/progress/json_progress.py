@@ -54,7 +54,7 @@ class JsonListener(PeriodicListener):
         )
         super().range_failed(worker, backup_range, kind, message)
 
-    def tell(self, *, finished: bool = False) -> None:
+    def show_progress(self, *, finished: bool = False) -> None:
         tally = self.tally
         if not self._says_progress:
             return

@@ -72,7 +72,7 @@ class PlainListener(PeriodicListener):
         super().__init__(clock)
         self._stream, self._says_why = stream, says_why
 
-    def tell(self, *, finished: bool = False) -> None:
+    def show_progress(self, *, finished: bool = False) -> None:
         self._stream.line(self.tally.format_summary(finished=finished))
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:

@@ -11,7 +11,7 @@ PERIOD_SECONDS = 10.0
 
 
 class PeriodicListener(Listener):
-    """A listener that counts progress and calls `tell`, which subclasses
+    """A listener that counts progress and calls `show_progress`, which subclasses
     implement, periodically.
     """
 
@@ -22,7 +22,7 @@ class PeriodicListener(Listener):
         self._last = clock()
         self._is_running = False
 
-    def tell(self, *, finished: bool = False) -> None:
+    def show_progress(self, *, finished: bool = False) -> None:
         """Report the progress; called at most every ten seconds, and when the run has finished."""
         raise NotImplementedError
 
@@ -50,9 +50,9 @@ class PeriodicListener(Listener):
     def finished(self) -> None:
         if self._is_running:
             self._is_running = False
-            self.tell(finished=True)
+            self.show_progress(finished=True)
 
     def _report_if_due(self) -> None:
         if self._clock() - self._last >= PERIOD_SECONDS:
             self._last = self._clock()
-            self.tell()
+            self.show_progress()

@@ -38,7 +38,7 @@ _USER_DATA = (
     rf"(take one of them, ){_QUOTED}",
     rf"(--filter ){_QUOTED}(?:: {_QUOTED})?",
     r"(--filter ).+?(?=: no table fits)",
-    r"(\btables that fit |\bnot here as a whole: )[^;]+",
+    r"(\btables that fit |\bnot fully in this backup: )[^;]+",
     r"(\btable )\S+\.\S+(?=: )",
     r"(\brun: ALTER TABLE ).+",
     r"()`(?:[^`]|``)+`",

@@ -229,7 +229,7 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
     monkeypatch.setattr(
         taking,
         "find_timestamp_eligible_keys",
-        lambda base, stores, doubt: TimestampEligibility(base.there),
+        lambda base, stores, doubt: TimestampEligibility(base.covered_keys),
     )
     chain = Chain(tmp_path)
     for key in (b"deleted", b"kept"):

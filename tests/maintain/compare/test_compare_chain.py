@@ -44,7 +44,7 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
     monkeypatch.setattr(
         taking,
         "find_timestamp_eligible_keys",
-        lambda base, stores, doubt: TimestampEligibility(base.there),
+        lambda base, stores, doubt: TimestampEligibility(base.covered_keys),
     )
     return Chain(tmp_path)
 

@@ -83,7 +83,7 @@ def test_what_is_covered_tells_of_each_key_what_it_is_complete_through(
     through = RecoveryPoints.of(
         (ts, KeySet.of([cell])) for ts, cell in zip(times, CELLS, strict=True)
     )
-    told = through.told(covered_by(backup))
+    told = through.annotate(covered_by(backup))
     for key, how, ts in zip(KEYS, backup, times, strict=True):
         own = [each for each in told if key in KeySet.of([each.keys])]
         expected = [] if how is None else [(how[0], ts, how[2])]

@@ -48,7 +48,7 @@ def reader(repository: Path, request: pytest.FixtureRequest) -> Iterator[ChainRe
 
 
 def entries(reader: ChainReader, name: str) -> list[Entry]:
-    whole = reader.named_keys(name).whole(name)
+    whole = reader.named_keys(name).key_range(name)
     assert whole is not None
     return list(RowReader(reader).read(reader.scan(*whole)))
 

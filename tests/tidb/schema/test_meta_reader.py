@@ -169,7 +169,7 @@ def test_tables_that_are_not_whole_are_not_told_of(tmp_path: Path) -> None:
         tmp_path / "store", tmp_path / "repo", name=NAME, end_ts=end_ts, end_key=cut + b"_r\x80"
     )
     assert report.notes == (
-        "br will not restore tables whose data is not here as a whole: test.two",
+        "br will not restore tables whose data is not fully in this backup: test.two",
     )
     archive = TablesArchive.in_folder(tmp_path / "repo" / NAME)
     assert archive.problems() == []
@@ -179,7 +179,7 @@ def test_tables_that_are_not_whole_are_not_told_of(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("key", "tables", "note"),
     [
-        (row_key(102, number(1)), {("test", "one")}, "not here as a whole: test.two"),
+        (row_key(102, number(1)), {("test", "one")}, "not fully in this backup: test.two"),
         (meta_key(b"DB:2", b"Table:102"), set(), "will treat this backup as TxnKV data"),
     ],
     ids=["row", "schema"],

@@ -115,11 +115,11 @@ def test_a_name_that_two_tables_share_is_none() -> None:
 
 def test_a_name_by_itself_is_all_of_what_has_it() -> None:
     names = NamedKeys(TABLES)
-    assert names.whole("shop.Orders") == (of_table(5), of_table(6))
-    assert names.whole("shop.Orders_r") == (row_key(5, b""), row_key(5, b"\xff" * 9))
-    assert names.whole("shop.Orders:by") == (index_key(5, 2, b""), index_key(5, 2, b"\xff" * 9))
-    assert names.whole("shop.parts") == (of_table(6), of_table(9))
-    assert names.whole("shop.parts/P0") == (of_table(7), of_table(8))
-    assert names.whole("shop.Orders_r7") is None
+    assert names.key_range("shop.Orders") == (of_table(5), of_table(6))
+    assert names.key_range("shop.Orders_r") == (row_key(5, b""), row_key(5, b"\xff" * 9))
+    assert names.key_range("shop.Orders:by") == (index_key(5, 2, b""), index_key(5, 2, b"\xff" * 9))
+    assert names.key_range("shop.parts") == (of_table(6), of_table(9))
+    assert names.key_range("shop.parts/P0") == (of_table(7), of_table(8))
+    assert names.key_range("shop.Orders_r7") is None
     with pytest.raises(UsageError, match=r"take one of them, 'shop\.apart/P0'"):
-        names.whole("shop.apart")
+        names.key_range("shop.apart")
