@@ -242,7 +242,7 @@ def test_a_name_is_used_once(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-long"
     first = backup(store, tmp_path / "repo", end_ts=440000000001000000, name="b")
     files = {path: path.stat().st_mtime_ns for path in (tmp_path / "repo" / "b").iterdir()}
-    with pytest.raises(UsageError, match="b exists already"):
+    with pytest.raises(UsageError, match="b already exists"):
         backup(store, tmp_path / "repo", end_ts=440000000001000000, name="b")
     assert first.status == "ok"
     assert {path: path.stat().st_mtime_ns for path in (tmp_path / "repo" / "b").iterdir()} == files

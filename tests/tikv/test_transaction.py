@@ -62,7 +62,7 @@ def test_what_others_wrote_since_is_told_and_nothing_stays_locked(tmp_path: Path
         with PdClient(cluster.pd_address) as pd:
             written = Transaction(StoreClient(pd), pd.tso(), changes, jobs=2)
             cluster.commit(b"z", cluster.now(), cluster.now(), b"theirs")
-            with pytest.raises(ClusterError, match="key 7A was written to by others meanwhile"):
+            with pytest.raises(ClusterError, match="key 7A was written by another client"):
                 written.prewrite()
             written.roll_back()
         assert cluster.locks() == {}
@@ -94,7 +94,7 @@ def test_one_that_others_ended_is_not_committed(tmp_path: Path) -> None:
             other = Transaction(stores, pd.tso(), [(b"a", b"theirs")], jobs=1)
             other.prewrite()
             other.commit()
-            with pytest.raises(ClusterError, match="others rolled the transaction back"):
+            with pytest.raises(ClusterError, match="another client rolled it back"):
                 late.commit()
             late.roll_back()
         assert cluster.locks() == {}

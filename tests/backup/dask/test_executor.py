@@ -242,7 +242,7 @@ def test_an_end_that_garbage_collection_has_passed_is_refused(
     file = write_cluster_file(tmp_path / "cluster.toml", [tmp_path / "tikv1"])
     done = back_up(cluster, file, tmp_path / "repository", "--end-ts", before)
     assert done.code == 2, done.stderr
-    assert "versions as of then may be gone; give a later --end-ts" in done.stderr
+    assert "versions that the backup needs. Specify a later --end-ts" in done.stderr
     assert not list(tmp_path.rglob("backupmeta"))
 
 

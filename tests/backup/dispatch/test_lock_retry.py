@@ -94,7 +94,7 @@ def test_what_was_collected_while_locks_were_waited_for_is_not_read(
         waiting = Timeout(30, time.clock, time.pause)
         report = backup(tikv.path, tmp_path / "r", end_ts=100, name="b", wait_locks=waiting)
     assert (report.status, report.ranges.done) == ("partial", 1)
-    assert "versions as of then may be gone" in report.errors[0].message
+    assert "GC may have removed versions" in report.errors[0].message
 
 
 def test_waiting_can_be_interrupted(tmp_path: Path) -> None:

@@ -46,7 +46,7 @@ def test_a_chain_goes_on_where_it_ended(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     first = follow(store, repository, day(2))
     assert (first.start_ts, first.total_kvs, first.base) == (0, 2, "")
-    assert "none yet" in first.note
+    assert "there is no earlier backup" in first.note
     second = follow(store, repository, day(3))
     assert (second.start_ts, second.total_kvs, second.base) == (day(2), 1, first.name)
     third = follow(store, repository, day(6))
@@ -74,7 +74,7 @@ def test_one_that_lacks_files_is_no_base(store: Path, tmp_path: Path) -> None:
     next((repository / first.name).glob("*.sst")).unlink()
     report = follow(store, repository, day(5))
     assert (report.start_ts, report.base) == (0, "")
-    assert f"{first.name} is damaged: 1 of its" in report.note
+    assert f"{first.name} is corrupt: 1 of its" in report.note
 
 
 def test_a_chain_begins_anew_when_its_full_backup_is_old(store: Path, tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ def test_a_chain_begins_anew_when_its_full_backup_is_old(store: Path, tmp_path: 
 def test_what_ends_no_later_is_refused(store: Path, tmp_path: Path) -> None:
     follow(store, tmp_path / "r", day(3))
     for end_ts in (day(3), day(2)):
-        with pytest.raises(UsageError, match="nothing is left to do"):
+        with pytest.raises(UsageError, match="nothing to back up"):
             follow(store, tmp_path / "r", end_ts)
 
 
@@ -101,13 +101,13 @@ def test_nothing_builds_on_a_backup_that_ended_ahead_of_its_time(
     first = follow(store, tmp_path / "r", tomorrow)
     second = follow(store, tmp_path / "r", parse_timestamp("now"))
     assert (second.start_ts, second.total_kvs) == (0, first.total_kvs)
-    assert f"{first.name} ended ahead of its time" in second.note
+    assert f"end timestamp of {first.name} was in the future" in second.note
     assert follow(store, tmp_path / "r", parse_timestamp("now")).base == second.name
 
 
 def test_another_range_or_cluster_is_refused(store: Path, tmp_path: Path) -> None:
     follow(store, tmp_path / "r", day(3))
-    with pytest.raises(UsageError, match="is limited to no keys in particular, and this one to"):
+    with pytest.raises(UsageError, match="is limited to the entire key range, and this one to"):
         follow(store, tmp_path / "r", day(4), start_key=b"key 3")
     other = make_store(tmp_path / "other", 2, cluster_id=7)
     with pytest.raises(UsageError, match=r"is of store 1 .* and this is store 2 of cluster 7"):
@@ -149,9 +149,9 @@ def test_a_window_that_gc_reaches_into_is_compared(store: Path, tmp_path: Path) 
     passed = follow(store, tmp_path / "r", day(5), gc_safe_point=day(3) + 1)
     assert "collection has passed the base backup's end" in passed.notes[0]
     assert (passed.start_ts, passed.total_kvs) == (day(3), held.total_kvs)
-    with pytest.raises(UsageError, match="there is no backup to compare with"):
+    with pytest.raises(UsageError, match="there is no base backup to compare with"):
         backup(store, tmp_path / "r", start_ts=day(4), end_ts=day(6), gc_safe_point=day(5))
-    with pytest.raises(UsageError, match="give a later --end-ts"):
+    with pytest.raises(UsageError, match="Specify a later --end-ts"):
         backup(store, tmp_path / "r", end_ts=day(6), gc_safe_point=day(6) + 1, name="full")
 
 

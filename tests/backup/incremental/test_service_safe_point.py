@@ -49,7 +49,10 @@ def test_collection_that_was_there_first_is_told(tmp_path: Path) -> None:
         with GcHold(living, 60, pytest.fail) as hold:
             hold.begin(CLUSTER_ID, 100, 200)  # just in time
         assert held_in(cluster) == [(100, 60)]
-        for window, says in [((99, 200), "lies after the start 99"), ((0, 99), "after --end-ts")]:
+        for window, says in [
+            ((99, 200), "later than the start timestamp 99"),
+            ((0, 99), "later than --end-ts"),
+        ]:
             with GcHold(living, 60, pytest.fail) as hold, pytest.raises(UsageError, match=says):
                 hold.begin(CLUSTER_ID, *window)
         with GcHold(living, 60, pytest.fail) as hold, pytest.raises(UsageError, match="cluster 5;"):
@@ -69,7 +72,7 @@ def test_a_store_pinned_after_the_hold_was_lost_is_refused(
         hold.confirm()
         cluster.placement.service_safe_points.clear()
         cluster.placement.safe_point = 101
-        with pytest.raises(ClusterError, match="any more: the GC safe point 101"):
+        with pytest.raises(ClusterError, match="set again: the GC safe point 101"):
             hold.confirm()
 
 

@@ -86,7 +86,7 @@ def test_a_part_that_comes_after_garbage_collection_is_refused(
     assert fleet.part(1).code == 0  # the other store's replicas count, so nothing is read
     refused = fleet.part(0)
     assert (refused.code, fleet.seal().code) == (2, 3)
-    assert "versions as of then may be gone" in refused.stderr
+    assert "GC may have removed versions" in refused.stderr
 
 
 def test_waiting_ends(dead3: list[Path], tmp_path: Path) -> None:

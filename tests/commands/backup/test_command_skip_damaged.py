@@ -72,7 +72,7 @@ def test_no_incremental_backup_builds_on_a_partial_one(damaged: Path, tmp_path: 
     for options in (("--incremental",), ("--start-ts", 1500)):
         refused = bkctl(*again, *options, "--skip-damaged")
         assert (refused.code, "incremental" in refused.stderr) == (2, True)
-    assert "as there is none yet" in bkctl(*again, "--incremental").stdout
+    assert "because there is no earlier backup" in bkctl(*again, "--incremental").stdout
 
 
 def test_a_sound_store_gives_a_backup_like_any_other(tmp_path: Path) -> None:

@@ -21,9 +21,9 @@ _TOLD = """
 import os, sys
 os.umask(int(os.environ["UMASK"], 8))
 from bkctl.maintain.merge import worker as merge_worker
-from bkctl.cluster.raft import replayer
-from bkctl.restore import build
-from bkctl.sst import writer
+from bkctl.cluster.raft_apply import replayer
+from bkctl.restore import sst_check_and_build as build
+from bkctl.sst.write import writer
 from bkctl.storage import local
 
 def look():
@@ -52,7 +52,7 @@ watch(local.LocalStorage, "create")
 watch(local.LocalStorage, "write")
 watch(replayer.RaftReplayer, "replay")
 watch(merge_worker, "build_layers")
-watch(build.Workshop, "build")
+watch(build.ValidatingStoreBuilder, "build")
 from bkctl.__main__ import main
 main()
 """

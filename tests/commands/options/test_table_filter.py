@@ -176,7 +176,7 @@ def test_a_table_is_read_page_by_page(chain: Path) -> None:
     while asked:
         page = bkctl("scan", *asked.split(), "--storage", chain, "--limit", 8)
         found += page.stdout.splitlines()
-        asked = page.stderr.partition(" on (")[2].rstrip(")\n")
+        asked = page.stderr.partition("(continue with ")[2].rstrip(")\n")
     assert [line.split()[1] for line in found] == [f"id={n}" for n in range(30) if n != 4]
 
 

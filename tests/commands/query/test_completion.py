@@ -100,7 +100,10 @@ def test_bash_gets_what_it_will_put_for_the_part_behind_a_colon_or_equals_sign()
 
 def test_the_codecs_offered_are_those_of_the_help() -> None:
     hint = inspect.get_annotations(SstFiles, eval_str=True)["compression"]
-    assert hint.__metadata__[0].help == "zstd, lz4, snappy or none."
+    assert (
+        hint.__metadata__[0].help
+        == "Compression algorithm for SST files: zstd, lz4, snappy or none."
+    )
 
 
 @pytest.mark.thorough

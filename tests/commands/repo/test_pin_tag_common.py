@@ -59,7 +59,7 @@ def test_prune_keeps_tags_that_it_is_told_to(repository: Path) -> None:
 def test_what_can_be_no_tag_does_not_pass_for_one_that_nothing_has(repository: Path) -> None:
     before = there(repository)
     run = bkctl("prune", "--storage", repository, "--keep-tag", "monthly,audit")
-    assert (run.code, "tag 'monthly,audit' cannot be one" in run.stderr) == (2, True)
+    assert (run.code, "invalid tag 'monthly,audit'" in run.stderr) == (2, True)
     assert there(repository) == before
 
 
@@ -85,7 +85,7 @@ def test_marks_are_listed_and_shown_and_are_no_damage(repository: Path) -> None:
     assert next(line for line in lines if line.startswith("full4")).endswith("pinned, monthly")
     shown = bkctl("show", "full4", *at)
     assert "  tags     monthly" in shown.stdout
-    assert "  pinned   bkctl prune keeps it" in shown.stdout
+    assert "  pinned   bkctl prune keeps this backup" in shown.stdout
     document = bkctl("show", "full4", *at, "--json").document
     assert (document["pinned"], document["tags"]) == (True, ["monthly"])
     verified = bkctl("verify", "full4", *at, "--level", "size", "--progress", "none")
@@ -108,7 +108,7 @@ def test_unreadable_marks_are_told_and_keep_the_backup(repository: Path) -> None
         (("pin", "full1", "nothing"), "there is no backup 'nothing'"),
         (("pin", "left"), "left is unfinished"),
         (("tag", "full1"), "specify --add, --remove or --set"),
-        (("tag", "full1", "--add", "a b"), "tag 'a b' cannot be one"),
+        (("tag", "full1", "--add", "a b"), "invalid tag 'a b'"),
         (("tag", "full1", "--add", "a", "--set", "b"), "--set cannot be used with"),
     ],
 )

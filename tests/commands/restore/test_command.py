@@ -61,7 +61,10 @@ def test_people_are_told_the_chain_and_the_time(repository: Path, tmp_path: Path
 def test_what_may_lack_writes_is_said_to(repository: Path, tmp_path: Path) -> None:
     path = repository / "full" / "report.json"
     document = json.loads(path.read_text())
-    for through, told in ((0, "may lack keys or writes"), (MID_TS - 1, "up to the recovery point")):
+    for through, told in (
+        (0, "may be missing keys or writes"),
+        (MID_TS - 1, "up to the recovery point"),
+    ):
         path.write_text(json.dumps(document | {"complete_through": through}))
         assert told in bkctl("show", "full", "--storage", repository).stdout
         listed = bkctl("list", "--storage", repository, "--json").document["backups"]
@@ -145,7 +148,7 @@ def test_what_is_missing_is_named(repository: Path) -> None:
 
 _STOP_AT_FIRST_FILE = """
 import os, signal, sys
-from bkctl.maintain import fetching as restore_files
+from bkctl.maintain.fetch import download as restore_files
 fetch = restore_files.FileFetcher.fetch
 def stop(self, planned):
     done = fetch(self, planned)
@@ -229,7 +232,7 @@ def test_links_that_are_called_like_what_a_restore_left_lead_nowhere(
 
 _ANOTHER_BESIDE_IT = """
 import os, subprocess, sys
-from bkctl.maintain import fetching as restore_files
+from bkctl.maintain.fetch import download as restore_files
 fetch = restore_files.FileFetcher.fetch
 def beside(self, planned):
     restore_files.FileFetcher.fetch = fetch

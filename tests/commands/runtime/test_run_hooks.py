@@ -66,7 +66,7 @@ def test_a_hook_need_not_read_its_input(
     ("command", "what"),
     [
         ("exit 7", "failed with exit code 7"),
-        ("kill -9 $$", "killed by signal 9"),
+        ("kill -9 $$", "was killed by signal 9"),
         ("no-such-command-here 2>/dev/null", "failed with exit code 127"),
         ("\0", "cannot be run (embedded null byte)"),
     ],

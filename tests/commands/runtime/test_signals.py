@@ -229,7 +229,7 @@ def test_the_exit_code_stands_to_the_very_end(
 
 _HUNG_UP = """
 import os, signal, sys
-from bkctl.backup import run
+from bkctl.backup.dispatch import dispatcher as run
 submit = run.BackupRun._submit
 
 def hung_up(self, numbers):
@@ -271,7 +271,7 @@ def test_a_terminal_that_goes_away_is_a_hang_up(command: str, runs: Runs) -> Non
     # It says so when it is about to read the store, and goes on when the terminal is gone.
     script = (
         "import os\n"
-        "from bkctl.store import source\n"
+        "from bkctl.store import open_store as source\n"
         "locate = source.locate\n"
         "def located(*args):\n"
         "    os.write(2, b'reading')\n"

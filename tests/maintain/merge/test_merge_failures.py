@@ -235,14 +235,14 @@ ELSEWHERE = RegionMap.build(
 
 def test_a_chain_with_keys_that_its_newest_backup_left_out_is_refused(tmp_path: Path) -> None:
     small_chain(tmp_path / "repo", tmp_path, [WHOLE, WITH_GAP])
-    with pytest.raises(UsageError, match=r"left out keys 68 to .* take a full backup"):
+    with pytest.raises(UsageError, match=r"left out keys 68 to .* Take a full backup"):
         merged(tmp_path / "repo", name="m", chain="b1")
     assert not (tmp_path / "repo" / "m").exists()
 
 
 def test_a_chain_with_a_region_that_moved_away_is_refused(tmp_path: Path) -> None:
     small_chain(tmp_path / "repo", tmp_path, [WHOLE, ELSEWHERE])
-    with pytest.raises(UsageError, match=r"left out region 2 \(leader is on store 4\), of which"):
+    with pytest.raises(UsageError, match=r"left out region 2 \(leader is on store 4\), for which"):
         merged(tmp_path / "repo", name="m", chain="b1")
 
 

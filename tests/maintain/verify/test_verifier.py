@@ -92,7 +92,9 @@ def test_each_level_finds_its_share(level: Level, repository: Path) -> None:
     shutil.copy(second, folder / "stray.sst")
     found = verify(repository, level=level, jobs=2)
     assert found.status == "damaged"
-    expected = {first.name, second.name, "stray.sst"}
+    expected = {first.name, second.name}
+    assert "stray.sst" not in {damage.file for damage in found.damages}
+    assert any("stray.sst" in notice for notice in found.notices)
     assert {damage.file for damage in found.damages} >= expected
     assert (third.name in {damage.file for damage in found.damages}) == (level != Level.SIZE)
     assert len(set(found.damages)) == len(found.damages)

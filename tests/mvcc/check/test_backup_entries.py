@@ -85,7 +85,7 @@ def test_references_of_both_families_agree_exactly_where_they_fit() -> None:
 def test_a_value_from_after_the_backup_is_refused() -> None:
     checker = DefaultChecker(BOUNDS)
     [problem] = checker.check([versioned_key(b"k", 101)], [b"v"])
-    assert problem.what == "the record of key 6B has start_ts 101, after 100"
+    assert problem.what == "the record of key 6B has start_ts 101, after the backup timestamp 100"
 
 
 def test_records_that_cannot_be_read_refer_to_nothing() -> None:

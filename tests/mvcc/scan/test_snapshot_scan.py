@@ -198,9 +198,9 @@ def varint(number: int) -> bytes:
     ("record", "told"),
     [
         (b"X\x01", "unknown type"),
-        (b"P\x80", "cut"),
+        (b"P\x80", "truncated"),
         (b"P\x01v\x09abc", "truncated"),
-        (b"P\x01RF\0", "cut"),
+        (b"P\x01RF\0", "truncated"),
     ],
 )
 def test_a_damaged_record_is_corruption_that_names_its_key(

@@ -70,7 +70,7 @@ def test_small_files_links_to_them_and_nothing_are_read(tmp_path: Path) -> None:
 
 
 def test_a_pipe_without_a_name_is_read_if_asked_for(tmp_path: Path) -> None:
-    for size, says in ((LIMIT, None), (LIMIT + 1, "has more bytes")):
+    for size, says in ((LIMIT, None), (LIMIT + 1, "has too many bytes")):
         reader, writer = os.pipe()
         filler = threading.Thread(target=fill, args=(writer, size))
         filler.start()

@@ -96,7 +96,7 @@ def test_damage_before_the_tail_is_refused(path: Path) -> None:
         ("its header says", file_dict({"/a": info(1)}, 1)[:-1]),
         ("its header says", file_dict({"/a": info(1)}, 2)[:-1]),
         ("its header says", file_dict({"/a": info(1)}, 1) + b"x"),
-        ("garbled", header(b"\xff" * 9, 2) + b"\xff" * 9),
+        ("truncated or corrupt", header(b"\xff" * 9, 2) + b"\xff" * 9),
         ("removes '/a'", file_dict({}, 2, record(REMOVE, "/a"))),
         ("unknown record type 7", file_dict({}, 2, record(7, "/a"))),
         ("specify its master key", sealed(b"", bytes(32))),

@@ -190,7 +190,8 @@ def test_nothing_plain_is_on_a_disk_meanwhile(
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from bkctl.store import flush, memory
+from bkctl.store.datadir import memfd as memory
+from bkctl.store.snapshot import wal_replay as flush
 from bkctl.store.open_store import Source, SourceOptions
 
 replay = flush.LogFlusher.flush
