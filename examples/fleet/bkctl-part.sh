@@ -1,14 +1,14 @@
 #!/bin/sh
-# What cron runs on each store's machine: `bkctl-part.sh` every night, and `bkctl-part.sh seal` on one or more.
+# Run `bkctl-part.sh` every night on each store's host, and then `bkctl-part.sh seal` on at least one.
 #
-# Store and storage are in bkctl.toml (BKCTL_CONFIG names it) or in BKCTL_… variables; the region map is the store's.
-# Exit code: that of the command; of seal, 2 where another machine has sealed it already.
+# Set the store and the storage in bkctl.toml (BKCTL_CONFIG) or in BKCTL_… variables.
+# The exit code is that of the command. seal exits with 2 if another host has finalized the backup.
 set -eu
 
 export BKCTL_CONFIG="${BKCTL_CONFIG:-/etc/bkctl/bkctl.toml}"
 export BKCTL_LOG_FORMAT="${BKCTL_LOG_FORMAT:-json}"
 
-# The same on all machines, whenever they start within the hour.
+# These values are the same on all hosts that start within the same hour.
 end="$(date -u +%Y-%m-%dT%H:00:00Z)"
 name="fleet-$(date -u +%Y%m%d)"
 

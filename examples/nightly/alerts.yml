@@ -1,10 +1,10 @@
-# Prometheus' alert rules on the file that `--metrics-file` names; docs/operations.md says
-# what each metric means. Tried by alerts_test.yml: `promtool test rules alerts_test.yml`.
+# Prometheus alert rules for the file that `--metrics-file` writes; see docs/metrics.md.
+# Test them with `promtool test rules alerts_test.yml`.
 groups:
   - name: bkctl
     rules:
       - alert: BackupTooOld
-        # The one alert that must work whatever happens: also when no run has even begun.
+        # The essential alert: it also fires if no backup was started at all.
         expr: time() - bkctl_backup_last_success_data_timestamp_seconds > 36 * 3600
         for: 15m
         labels:
@@ -23,7 +23,7 @@ groups:
           description: "The metrics file is gone, or node_exporter's textfile collector does not read it."
 
       - alert: BackupFailed
-        # Exit code 6 is another run at work on the same repository.
+        # Exit code 6 means that another run holds the repository lock.
         expr: bkctl_backup_last_run_status == 0 and bkctl_backup_last_run_exit_code != 6
         for: 5m
         labels:
@@ -67,7 +67,7 @@ groups:
           description: "It still works. Look at the storage's status before it no longer does."
 
       - alert: BackupDamaged
-        # Exit code 5. It stays until a later verification finds all whole.
+        # Exit code 5 means corruption. The alert lasts until a later verification succeeds.
         expr: bkctl_verify_last_run_exit_code == 5
         labels:
           severity: page

@@ -1,5 +1,5 @@
-# A backup every night of a TiKV store whose data volume the job mounts read-only.
-# The image holds bkctl and bkctl-nightly.sh; names of namespace, claim and bucket are yours to change.
+# Takes a nightly backup of a TiKV store whose data volume is mounted read-only.
+# The image contains bkctl and bkctl-nightly.sh. Change the namespace, claim and bucket names.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -7,7 +7,7 @@ metadata:
   namespace: tikv
 type: Opaque
 stringData:
-  # The key of a service account that may create, read, list and delete objects of the bucket.
+  # The key of a service account that can create, read, list and delete objects in the bucket.
   gcs.json: |
     {"type": "service_account", "...": "..."}
 ---
@@ -42,7 +42,7 @@ spec:
   failedJobsHistoryLimit: 7
   jobTemplate:
     spec:
-      # The repository's lock and the next night take care of what is left.
+      # Retry once. The next scheduled backup covers a run that still fails.
       backoffLimit: 1
       activeDeadlineSeconds: 21600
       template:
@@ -51,9 +51,9 @@ spec:
             app.kubernetes.io/name: bkctl
         spec:
           restartPolicy: Never
-          # Time to end in good order after SIGTERM.
+          # Allow time to stop cleanly after SIGTERM.
           terminationGracePeriodSeconds: 120
-          # A volume that one node at a time may mount is read where TiKV runs.
+          # A ReadWriteOnce volume must be read on TiKV's node.
           affinity:
             podAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:
@@ -62,7 +62,7 @@ spec:
                     matchLabels:
                       statefulset.kubernetes.io/pod-name: basic-tikv-0
           securityContext:
-            # The user that TiKV runs as, or one of a group that may read its files.
+            # Use TiKV's user, or a member of a group that can read its files.
             runAsUser: 1000
             runAsGroup: 1000
             runAsNonRoot: true
@@ -118,7 +118,7 @@ spec:
               emptyDir:
                 sizeLimit: 20Gi
             - name: metrics
-              # Where this node's node_exporter looks for *.prom; the user above must be able to write.
+              # The directory of node_exporter's textfile collector. The user above needs write access.
               hostPath:
                 path: /var/lib/prometheus/node-exporter
                 type: Directory

@@ -1,4 +1,4 @@
-"""The shell blocks of README.md and docs/, and the command lines of bkctl in any text.
+"""The shell blocks of the manual, and the command lines of bkctl in any text.
 
 <!-- not run: why -->       above a block that cannot run here; all others are run
 ```sh
@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from tests.support.oracles import ROOT
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
 
 _BLOCK = re.compile(r"(?:^<!-- not run: ([^\n]+) -->\n)?^```sh\n(.*?)^```$", re.M | re.S)
 _SHELL_LINE = re.compile(r"^(?:\s*run )?\s*(bkctl [a-z].*)$", re.M)
