@@ -29,10 +29,16 @@ def options_of(command: str) -> frozenset[str]:
     return frozenset(re.findall(r"--[a-z0-9]+(?:[.-][a-z0-9]+)*", told))
 
 
+def shell_text(page: Path) -> str:
+    """Return a page's shell blocks, since prose can start with "bkctl" too, or an entire script."""
+    if page.suffix == ".md":
+        return "".join(block.text for block in blocks_of(page))
+    return page.read_text("utf-8")
+
+
 @pytest.mark.parametrize("page", TOLD, ids=lambda page: page.name)
 def test_every_command_and_option_that_is_told_is_there(page: Path) -> None:
-    text = page.read_text("utf-8")
-    for words in [*command_lines(text), *mentions(text)]:
+    for words in [*command_lines(shell_text(page)), *mentions(page.read_text("utf-8"))]:
         command, *arguments = words[1:]
         assert command in COMMANDS, words
         for argument in arguments:
@@ -42,7 +48,7 @@ def test_every_command_and_option_that_is_told_is_there(page: Path) -> None:
 
 
 def test_there_are_command_lines_to_look_at() -> None:
-    lines = [words for page in TOLD for words in command_lines(page.read_text("utf-8"))]
+    lines = [words for page in TOLD for words in command_lines(shell_text(page))]
     assert len(lines) > 50
     assert {words[1] for words in lines} == COMMANDS.keys()
 
