@@ -86,7 +86,7 @@ class DaskCluster:
     def start_scheduler(self) -> None:
         log = self.folder / "scheduler.log"
         options = ("--host", self.machine.address, "--port", str(self.port), "--no-dashboard")
-        dask = ["-m", "dask", "scheduler", *options]
+        dask = ["-m", "dask", "scheduler", *options, *_http_options(self.machine)]
         dask += ["--protocol", "tls"] if self.tls else []
         self.scheduler = self.start(self.machine, log, *dask)
         await_text(log, "Scheduler at:", self.scheduler)
@@ -97,7 +97,7 @@ class DaskCluster:
         machine = machine or self.machine
         log = self.folder / f"{name}.log"
         options = ["--no-nanny", "--no-dashboard", "--nthreads", "2", "--name", name]
-        options += ["--host", machine.address, "--resources", resources]
+        options += ["--host", machine.address, "--resources", resources, *_http_options(machine)]
         options += ["--local-directory", str(self.folder / f"scratch-{name}")]
         scheme = "tls" if self.tls else "tcp"
         address = f"{scheme}://{self.machine.address}:{self.port}"
@@ -309,3 +309,8 @@ def gcs_on(cluster: DaskCluster, machine: Machine) -> Iterator[str]:
 def is_gone(pid: int) -> bool:
     """Whether a process has ended."""
     return not Path(f"/proc/{pid}").exists() or not Activity(pid).goes_on()
+
+
+def _http_options(machine: Machine) -> list[str]:
+    """Bind Dask's HTTP server, which listens on all interfaces even with --no-dashboard."""
+    return ["--dashboard-address", f"{machine.address}:0"]

@@ -291,7 +291,7 @@ def test_meta_blocks_are_checked() -> None:
 def test_an_unknown_order_of_keys_and_range_deletions_are_damage() -> None:
     comparator = {"rocksdb.comparator": b"other"}
     assert any(
-        "order of other" in d.what for d in verify(TableBuilder().build([SOUND], comparator))
+        "comparator other" in d.what for d in verify(TableBuilder().build([SOUND], comparator))
     )
     meta = {"rocksdb.range_del": encode_block([])}
     assert any(

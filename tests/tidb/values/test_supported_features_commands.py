@@ -193,7 +193,7 @@ def test_a_table_that_fails_its_check_does_not_stop_the_others(
     uncounted = made.models["high"] | {"auto_id_cache": 1}  # The stand-in sets another counter.
     with target(made, tmp_path, high=uncounted) as into:
         done = into.restore("plain", "high", code=5)
-        assert f"its next AUTO_INCREMENT value would be 1 instead of {HIGH + 1}" in done.stdout
+        assert f"next AUTO_INCREMENT value would be 1 instead of {HIGH + 1}" in done.stdout
         high, plain = sorted(name for _, name in into.tidb.tables)
         assert (high.startswith("high_restoring_"), plain) == (True, "plain")
         assert done.stderr.endswith(f"remove them with: DROP TABLE `shop`.`{high}`\n")
