@@ -140,7 +140,10 @@ class BkctlGroup(TyperGroup):
             _exit_with_usage_error(e, is_json=ctx.meta["bkctl.json"])
 
     def _explain_misplaced(self, ctx: Any, args: list[str], error: Any) -> None:
-        """Rewrite `error` to say that the option goes after the command, if the command has it."""
+        """Reword a usage error about a subcommand's option that was written before the subcommand.
+
+        The new message shows the correct order. Other errors are left unchanged.
+        """
         option = getattr(error, "option_name", None)
         name = next((arg for arg in args if arg in COMMANDS), None)
         if name and any(option in known.opts for known in self.get_command(ctx, name).params):
@@ -148,7 +151,7 @@ class BkctlGroup(TyperGroup):
             error.possibilities = None
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the top-level options, with fast value parsing enabled."""
+        """Return the top-level options, set up to parse simple values without pydantic."""
         return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def _complete(self, ctx: Any, arguments: list[str]) -> None:
@@ -193,10 +196,14 @@ class BkctlGroup(TyperGroup):
 
 
 class BkctlCommand(TyperCommand):
-    """A subcommand whose errors name the file or environment variable of an invalid value."""
+    """A bkctl subcommand, with bkctl's own help layout and error reporting.
+
+    If an invalid option value came from the configuration file or an environment variable, the
+    error names that source.
+    """
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the command's options and arguments, with fast value parsing enabled."""
+        """Return the command's parameters, set up to parse simple values without pydantic."""
         return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -209,7 +216,11 @@ class BkctlCommand(TyperCommand):
         write_help(self, ctx, formatter)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command, with hooks and metrics if it is listed in `WATCHED`."""
+        """Run the subcommand.
+
+        The commands in `WATCHED` also write the metrics file and run the user's --on-success or
+        --on-failure hook when they end.
+        """
         warn_about_misspelled_variables(self)
         try:
             if self.name not in WATCHED:
@@ -412,4 +423,7 @@ def program(
         ),
     ] = False,
 ) -> None:
-    """Declare the top-level options. The subcommand's own --config callback reads the file."""
+    """Declare the options that precede the command name: --config and --version.
+
+    The body is empty, because each subcommand loads the configuration file itself.
+    """

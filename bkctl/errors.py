@@ -29,7 +29,11 @@ class UsageError(BkctlError):
 
 
 def missing_library(feature: str, *requirements: str) -> UsageError:
-    """Return the error for an optional library, with a remedy that uses bkctl's own interpreter."""
+    """Return a UsageError saying that `feature` needs an optional library that is not installed.
+
+    The message includes the pip command that installs `requirements` into bkctl's Python
+    environment.
+    """
     command = shlex.join([sys.executable, "-m", "pip", "install", *requirements])
     return UsageError(f"{feature} requires a library that is not installed. Run: {command}")
 
@@ -55,10 +59,10 @@ class DamagedBackupError(CorruptionError):
 
 
 class NoBaseError(BkctlError):
-    """Some keys need a full backup, because no incremental backup can be applied to the chain.
+    """An incremental backup is impossible for some keys, so they need a full backup.
 
-    Either the store has an older version of a key than the backup chain, or the chain is
-    unreadable. bkctl handles this error internally, so users never see it.
+    This happens if the store has an older version of a key than the earlier backups have, or if
+    those backups are unreadable. bkctl handles this error internally, so users never see it.
     """
 
     kind = "no_base"
@@ -78,8 +82,9 @@ class StorageError(BkctlError):
 
 
 class RangesFailedError(BkctlError):
-    """Some key ranges failed. The backup is not finalized; finished ranges are
-    kept for resuming.
+    """Some key ranges could not be backed up, so the backup was not finalized.
+
+    The finished ranges are kept, so that the backup can be resumed.
     """
 
     exit_code = 3

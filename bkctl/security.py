@@ -22,7 +22,10 @@ _SIGNED = (9, 10, 62, 64)
 
 
 class Tls(Struct, frozen=True):
-    """The files of `--ca`, `--cert` and `--key`. Without `ca`, the system's CAs are trusted."""
+    """The paths of the PEM files for TLS connections to a cluster (--ca, --cert and --key).
+
+    Without `ca`, the system's certificate authorities are trusted.
+    """
 
     ca: Path | None = None
     cert: Path | None = None
@@ -34,8 +37,9 @@ class Tls(Struct, frozen=True):
         return (str(self.cert), str(self.key)) if self.cert and self.key else None
 
     def read(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """Return the contents of `ca`, `key` and `cert` for gRPC; raise
-        UsageError if unreadable.
+        """Read the CA certificate, the private key and the client certificate, in gRPC's order.
+
+        A file that is not configured is returned as None. Raise UsageError if a file is unreadable.
         """
         return _read("--ca", self.ca), _read("--key", self.key), _read("--cert", self.cert)
 
@@ -84,7 +88,10 @@ def _read(name: str, path: Path | None) -> bytes | None:
 
 
 def tls_problem(error: BaseException) -> str | None:
-    """Return an explanation with a remedy if a TLS failure caused `error`, otherwise None."""
+    """Explain the TLS failure that caused `error`, in a message for the user.
+
+    Return None if `error` was not caused by TLS.
+    """
     import ssl
 
     for each in wrapped_errors(error):

@@ -73,7 +73,8 @@ Rows = Annotated[
         metavar="N",
         min=16,
         help=(
-            "Number of rows in the test store with short values. The other test stores have fewer."
+            "Size of the generated test stores, in rows. Stores with long values, many versions, "
+            "mixed lengths or small Regions get 1/10 to 1/2 of this number."
         ),
     ),
 ]

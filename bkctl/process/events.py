@@ -1,7 +1,10 @@
-"""Defines the progress events of a run, and the listener that displays, logs and metrics implement.
+"""Defines the progress events of a run, and the `Listener` interface that receives them.
 
-Counts are cumulative per range unless stated otherwise. `plain_bytes` are uncompressed bytes (raw
-user key plus value). Listeners are called in order from the parent process's main thread.
+Progress displays, logs and metrics implement this interface. Listeners are called in order from the
+parent process's main thread.
+
+Counts are cumulative per key range unless stated otherwise. `plain_bytes` are uncompressed bytes
+(raw user key plus value).
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from msgspec import Struct
 
 
 class JobRegion(Protocol):
-    """The properties of a range's Region that listeners need."""
+    """The Region that a key range belongs to, with the properties that progress listeners need."""
 
     @property
     def id(self) -> int:
@@ -41,9 +44,7 @@ class JobRange(Protocol):
 
 
 class JobFile(Protocol):
-    """A file written for a range: its column family, record count, and uncompressed and stored
-    size.
-    """
+    """A backup file that was written for a key range, as progress listeners see it."""
 
     @property
     def cf(self) -> str:
@@ -51,7 +52,7 @@ class JobFile(Protocol):
 
     @property
     def total_kvs(self) -> int:
-        """The number of key-value pairs counted for the file."""
+        """The number of key-value pairs in the file."""
 
     @property
     def total_bytes(self) -> int:
@@ -63,10 +64,11 @@ class JobFile(Protocol):
 
 
 class OperationCounts(Struct, frozen=True):
-    """Statistics for one storage operation, named after the method of Storage or RandomReader.
+    """Statistics for one kind of storage operation: its calls, failures, retries, bytes and time.
 
-    `seconds` is the time spent in calls, including retries and backoff. An object's bytes are
-    counted once, however often they were sent. NotFoundError is not counted as a failure.
+    `operation` is the name of a method of Storage or RandomReader. `seconds` is the time spent in
+    calls, including retries and backoff. An object's bytes are counted once, however often they
+    were sent. NotFoundError is not counted as a failure.
     """
 
     operation: str
@@ -126,16 +128,20 @@ class Listener:
     """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        """Handle the start of the workers; `approximate_keys` is the Region
-        map's estimate, if any.
+        """Handle the start of a run that processes `total_ranges` key ranges with `jobs` workers.
+
+        `approximate_keys` is the Region map's estimate of the number of keys, or None if it has
+        none.
         """
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """Handle the start of a range in worker number `worker` (counted from 0)."""
+        """Handle the event that worker number `worker` (counted from 0) started a key range."""
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """Handle a progress update: the records and uncompressed bytes of the
-        current range so far.
+        """Handle a worker's progress within its current key range.
+
+        `kvs` and `plain_bytes` are the key-value pairs and uncompressed bytes processed in that
+        range so far.
         """
 
     def range_done(self, worker: int, done: DoneRange) -> None:
@@ -145,10 +151,10 @@ class Listener:
         """Handle a failed range; `kind` is one of `bkctl.errors.KINDS`."""
 
     def finished(self) -> None:
-        """Handle the end of the run, successful or not, and release the terminal."""
+        """Handle the end of the run, successful or not. A progress display stops drawing here."""
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
-        """Handle additional storage statistics from a worker or the main process."""
+        """Handle statistics about storage calls, which add to those reported earlier."""
 
 
 class Listeners(Listener):

@@ -60,11 +60,11 @@ class PrivateFolder:
         *,
         kept: str = "",
     ) -> None:
-        """Create a directory whose name starts with `prefix` in `base` (default: the system's
-        TMPDIR).
+        """Create a temporary directory in `base` whose name starts with `prefix`.
 
-        `making` converts errors during creation, by default to StorageError. `kept` names a
-        subdirectory that `leave` preserves; if an earlier run left one, killed or not, it is
+        `base` defaults to the system's temporary directory. `making` is a context manager that
+        converts errors during creation, by default to StorageError. `kept` names a subdirectory
+        that can be preserved for the next run. If an earlier run left such a subdirectory, it is
         reused.
         """
         base = Path(base or tempfile.gettempdir())
@@ -95,8 +95,10 @@ class PrivateFolder:
         self._release()
 
     def leave(self) -> None:
-        """Remove everything except the subdirectory kept for the next run; if
-        it is empty, `close`.
+        """Release the temporary directory, but preserve its `kept` subdirectory for the next run.
+
+        All other contents are removed. If that subdirectory is empty or missing, the entire
+        directory is removed.
         """
         if self._folder < 0:
             return
@@ -140,10 +142,11 @@ def remove_leftovers(base: Path, prefix: str) -> None:
 
 
 def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
-    """Take over a leftover directory with kept content; return its path, descriptor and owner lock.
+    """Take over an earlier run's temporary directory that still has files in subdirectory `kept`.
 
-    Return None if there is none. The directory is renamed so that a subprocess that briefly
-    outlives its killed run cannot write to it.
+    Return the directory's new path, its descriptor and the descriptor of its locked owner file.
+    Return None if no such directory exists. The directory is renamed so that a subprocess that
+    briefly outlives its killed run cannot write to it.
     """
     ours = re.compile(rf"{re.escape(prefix)}{_RANDOM}")
     names: list[str] = []
@@ -169,8 +172,9 @@ def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int]
 
 
 def _clear_except(folder: int, kept: str) -> bool:
-    """Remove everything except the owner file and `kept`; do nothing and return False if `kept` is
-    empty.
+    """Empty a temporary directory, except for its owner file and the subdirectory `kept`.
+
+    If that subdirectory is empty or missing, remove nothing and return False.
     """
     try:
         with opened_folder(kept, folder) as inner:
@@ -211,7 +215,10 @@ def _remove_unowned(parent: int, name: str, folder: int) -> None:
 
 
 def _remove(parent: int, name: str, folder: int) -> None:
-    """Remove the open directory `name`, its owner file last, ignoring errors."""
+    """Remove the open temporary directory `name` and its contents, ignoring errors.
+
+    The lock file `owner` is removed last, so that a later run can finish an interrupted removal.
+    """
     with contextlib.suppress(OSError):
         empty_folder(folder, kept=_OWNER)
         with contextlib.suppress(FileNotFoundError):
@@ -228,8 +235,9 @@ def _lock_owner_file(folder: int) -> int:
 
 @contextlib.contextmanager
 def _opened_base(base: Path) -> Iterator[int]:
-    """Open the parent of the temporary directories, which the user may have named by a symbolic
-    link.
+    """Open the directory that holds the temporary directories, and yield its descriptor.
+
+    `base` may be a symbolic link, because the user chooses it.
     """
     descriptor = os.open(base, OPEN_FOLDER & ~os.O_NOFOLLOW)
     try:

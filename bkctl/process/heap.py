@@ -1,4 +1,7 @@
-"""Tunes the C library's allocator for workers, whose batches all need about the same memory."""
+"""Tunes the C library's allocator so that worker processes reuse freed memory.
+
+This is faster, because every batch of records needs about the same amount of memory.
+"""
 
 from __future__ import annotations
 

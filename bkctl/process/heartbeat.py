@@ -34,7 +34,10 @@ _current: Heartbeats | None = None
 
 
 def adopt(given: Heartbeats) -> None:
-    """Make the calling thread, a worker's main thread, send its heartbeats to `given`."""
+    """Register `given` as the shared state in which this worker process records its heartbeats.
+
+    Call this from the worker's main thread, which becomes the only thread that can send heartbeats.
+    """
     global _current
     given.own()
     _current = given
@@ -47,13 +50,18 @@ def beat() -> None:
 
 
 def waiting() -> contextlib.AbstractContextManager[None]:
-    """Mark the block as a wait with its own deadline, during which heartbeats may pause."""
+    """Return a context manager for a long wait, during which this worker may send no heartbeats.
+
+    The parent allows a longer silence before it kills the worker. Use this only for operations that
+    have their own timeout.
+    """
     return contextlib.nullcontext() if _current is None else _current.waiting()
 
 
 def note(text: str) -> None:
-    """Record the store or file that a library is about to read, for the error message if it
-    crashes.
+    """Record which store or file this worker is about to read with a native library.
+
+    If the worker crashes, the parent includes `text` in the error message.
     """
     if _current is not None:
         _current.note(text)
@@ -69,7 +77,10 @@ def result_of(future: Future[_T]) -> _T:
 
 
 class Watchdog:
-    """A monitor of one worker's heartbeats; `clock` returns seconds."""
+    """A monitor that detects a stuck worker process from its missing heartbeats.
+
+    `clock` is a function that returns the current time in seconds.
+    """
 
     def __init__(self, heartbeat: Heartbeats, clock: Callable[[], float]) -> None:
         self._heartbeats, self._clock = heartbeat, clock
@@ -92,5 +103,5 @@ class Watchdog:
         self._checked_at, self._beats = now, beats
 
     def begin(self) -> None:
-        """Reset `silence`, and expect heartbeats from now on."""
+        """Restart the timer that measures how long the worker has sent no heartbeat."""
         self._checked_at, self._beats, self.silence = self._clock(), self._heartbeats.beats, 0.0

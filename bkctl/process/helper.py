@@ -37,8 +37,9 @@ class HelperDiedError(WorkerDiedError):
 
 
 class Helper:
-    """A subprocess that handles requests; it starts on the first request or
-    `start`, until `close`.
+    """A subprocess that handles requests on behalf of the parent, which survives if it crashes.
+
+    The subprocess starts with the first request or a call to `start`, and runs until `close`.
     """
 
     def __init__(
@@ -101,8 +102,9 @@ class Helper:
                 self.close()
 
     def _receive(self, connection: Connection) -> Any:
-        """Return the next message; raise HelperDiedError if the subprocess is inactive for a
-        minute.
+        """Wait for the next message from the subprocess, and return it.
+
+        Raise HelperDiedError if the subprocess is inactive for a minute.
         """
         activity = Activity(self._process.pid)
         quiet = cancelled_seconds = 0.0

@@ -93,10 +93,11 @@ def handled_by(handler: Callable[[int, FrameType | None], None]) -> Iterator[Non
 
 @contextlib.contextmanager
 def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
-    """Make each signal in the block raise its exception from `errors`, until the outcome is final.
+    """Turn termination signals into exceptions during the block, so that cleanup code runs.
 
-    If Python discards the exception (in a finalizer or a weak reference callback), the signal is
-    sent again shortly afterwards.
+    `errors` maps each signal number to its exception class. Signals are ignored once the command's
+    outcome is final. If Python discards the exception (in a finalizer or a weak reference
+    callback), the signal is sent again shortly afterwards.
     """
 
     def unwind(signum: int, frame: FrameType | None) -> None:
@@ -136,8 +137,9 @@ def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]
 
 
 def _leave_terminal() -> None:
-    """Redirect stdout and stderr to /dev/null if their terminal is gone,
-    because writes would fail.
+    """Redirect stdout and stderr to /dev/null if their terminal was closed.
+
+    Writing to a closed terminal would fail.
     """
     import termios
 

@@ -41,7 +41,10 @@ _MAX_MESSAGES_PER_READ = 64
 
 
 class Emitted(Struct, frozen=True):
-    """An `event` that worker number `worker` sent for its current `job` or for background work."""
+    """A message, `event`, that worker number `worker` sent to the parent process.
+
+    `job` is the job that the worker is running, or None if it has only background work left.
+    """
 
     worker: int
     job: Any
@@ -56,10 +59,10 @@ class JobDone(Struct, frozen=True):
 
 
 class Again(Enum):
-    """The parts of a lost job that may be retried.
+    """How much of a job may be retried after the worker that ran it has died.
 
-    UNBEGUN excludes work that had started, because it may have killed the worker. ALL applies if
-    the worker's machine was lost. NOTHING applies if no worker is left.
+    UNBEGUN retries only the work that had not started, because the started work may have killed the
+    worker. ALL applies if the worker's machine was lost. NOTHING applies if no worker is left.
     """
 
     UNBEGUN = "unbegun"
@@ -121,7 +124,10 @@ class WorkerPool:
         return [worker.process.pid or 0 for worker in self._workers]
 
     def adjust_with(self, new_size: int) -> None:
-        """Resize lazily: grow at once, shrink only if more than ten workers would idle."""
+        """Set the number of workers in the pool to `new_size`.
+
+        The pool always grows on request, but shrinks only if it has more than ten workers too many.
+        """
         if self.size >= new_size and self.size - new_size <= MAX_IDLE_WORKERS:
             return
         self.size = new_size
@@ -129,18 +135,16 @@ class WorkerPool:
         self.heartbeat()
 
     def warm_up(self, count: int) -> None:
-        """Start `count` workers before there are jobs; `adjust_with` may retire
-        the surplus later.
-        """
+        """Start worker processes in advance until the pool has at least `count` of them."""
         self.size = max(self.size, count)
         for _ in range(count - len(self._workers)):
             self._start()
 
     def start_ahead(self, jobs: int) -> None:
-        """Size the pool for `jobs`, up to one worker per core, and start the workers now if they
-        can fork.
+        """Prepare the pool to run `jobs` jobs in parallel, with at most one worker per core.
 
-        Call this before any thread is started.
+        The workers start immediately if this process can be forked safely, so call this before any
+        thread is started.
         """
         count = min(jobs, cores())
         if processes.can_fork():
@@ -162,7 +166,7 @@ class WorkerPool:
         self._last_active = self._clock()
 
     def check_active(self, idle_threshold: float) -> None:
-        """Close all workers if nothing ran for `idle_threshold` seconds; size is 0 then."""
+        """Stop all workers and set the size to 0 if no job has run for `idle_threshold` seconds."""
         if self.busy:
             self.heartbeat()
         elif self._clock() - self._last_active >= idle_threshold:
@@ -182,8 +186,7 @@ class WorkerPool:
     def wait(
         self, timeout: float | None = None, also: Sequence[Connection] = ()
     ) -> list[PoolEvent]:
-        """Wait up to `timeout` seconds for a message from a worker, and return the resulting
-        events.
+        """Wait up to `timeout` seconds for messages from the workers, and return them as events.
 
         Also return when a connection in `also` becomes readable. Raise WorkerDiedError if workers
         repeatedly exit before they are ready.
@@ -199,8 +202,9 @@ class WorkerPool:
     def _wait(
         self, timeout: float, events: list[PoolEvent], also: Sequence[Connection] = ()
     ) -> bool:
-        """Poll once, append to `events` and check the workers; return whether anything was
-        readable.
+        """Wait once for messages from the workers, and append the resulting events to `events`.
+
+        Then kill stuck workers and assign queued jobs. Return whether any connection was readable.
         """
         sources = {worker.connection: worker for worker in self._workers}
         readable = wait([*sources, *also], timeout)

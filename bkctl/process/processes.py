@@ -92,8 +92,9 @@ def _run(target: Callable[..., None], *args: Any) -> None:
 
 
 def _exit_on_shortage(error: BaseException | None) -> None:
-    """Exit immediately if `error` is a memory or thread shortage; cleanup would
-    only fail noisily.
+    """Exit the child process immediately if `error` means that memory or threads ran out.
+
+    Normal cleanup is skipped, because it would fail too and print more errors.
     """
     if error is not None and (shortage := shortage_from_error(error)) is not None:
         os._exit(_NO_THREAD if isinstance(shortage, NoThreadError) else _NO_MEMORY)
@@ -155,9 +156,10 @@ def _abort_with_threads() -> None:
 
 
 class ProcessExit(NamedTuple):
-    """A description of how a process exited; `is_crash` means a library crashed on its input.
+    """A description of how a child process exited.
 
-    An abort while memory or threads are scarce does not count, as it says nothing about the input.
+    `how` is the text for error messages. `is_crash` is true if a native library crashed, which
+    suggests corrupt input. An abort while memory or threads are scarce does not count as a crash.
     """
 
     how: str

@@ -23,11 +23,10 @@ _kept: list[Any] = []
 
 
 def shared(kind: Any) -> Any:
-    """Allocate a zeroed value of a ctypes type in memory that can be shared with new child
-    processes.
+    """Allocate a zeroed value of the ctypes type `kind` in memory shared with child processes.
 
-    It is never freed: if a signal raised an exception while `multiprocessing` frees memory, its
-    bookkeeping would be corrupted and a traceback printed.
+    The value is never freed: if a signal raised an exception while `multiprocessing` frees memory,
+    its bookkeeping would be corrupted and a traceback printed.
     """
     value = RawValue(kind)
     _kept.append(value)
@@ -75,7 +74,10 @@ class Heartbeats:
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Mark the worker as waiting during the block, if called from the owning thread."""
+        """Tell the parent that the worker may send no heartbeats while it waits in the block.
+
+        This has no effect outside the worker's main thread.
+        """
         if threading.get_ident() != self._owner:
             yield
             return

@@ -43,7 +43,10 @@ class NoThreadError(OSError):
 
 
 def shortage_from_error(error: BaseException) -> MemoryError | NoThreadError | None:
-    """Return the memory or thread shortage that an exception indicates, or None."""
+    """Determine whether an exception means that the process ran out of memory or threads.
+
+    Return a MemoryError or NoThreadError if it does, and None if it has another cause.
+    """
     if isinstance(error, (MemoryError, NoThreadError)):
         return error
     if isinstance(error, OSError):
@@ -55,8 +58,9 @@ def shortage_from_error(error: BaseException) -> MemoryError | NoThreadError | N
 
 
 def describe_failure(error: OSError | MemoryError | RecursionError) -> str:
-    """Describe an error in one line: the exhausted resource and a remedy, or
-    the system's message.
+    """Return a one-line message for an operating system or out-of-memory error.
+
+    If a resource such as disk space or memory ran out, the message names it and suggests a remedy.
     """
     if not isinstance(error, OSError):
         return (
@@ -71,9 +75,7 @@ def describe_failure(error: OSError | MemoryError | RecursionError) -> str:
 
 
 def os_error_reason(error: OSError) -> str:
-    """Return the cause of an OSError without the file name, for messages that already name the
-    file.
-    """
+    """Return the cause of an OSError as text, for messages that already name the file."""
     return (
         _describe_shortage(error.errno)
         if error.errno in SHORTAGE_ERRNOS
@@ -82,7 +84,11 @@ def os_error_reason(error: OSError) -> str:
 
 
 def write_error_advice(error: OSError) -> str:
-    """Return the remedy to append to a write error, or "" if `os_error_reason` includes one."""
+    """Return the advice to append to the message about a failed file write.
+
+    Return an empty string if a resource ran out, because that error's description already has a
+    remedy.
+    """
     return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
 
@@ -93,7 +99,10 @@ def unreadable(path: object, error: OSError) -> str:
 
 
 def shortage_in_message(text: str) -> str:
-    """Describe the exhausted resource that a library's error text mentions, or return ""."""
+    """Return a message with a remedy if a library's error `text` says that a resource ran out.
+
+    Examples are disk space and open files. Return an empty string for any other error.
+    """
     found = (number for number in SHORTAGE_ERRNOS - {errno.EAGAIN} if os.strerror(number) in text)
     return next(map(_describe_shortage, found), "")
 

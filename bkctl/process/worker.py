@@ -40,8 +40,9 @@ class Rest(Protocol):
 
 
 class WorkerTarget(Protocol):
-    """The function that runs a job in a worker; it must be module-level, as it
-    is pickled by name.
+    """The function that runs a job in a worker process.
+
+    It must be defined at module level, because it is pickled by name.
     """
 
     def __call__(
@@ -99,8 +100,10 @@ class Worker:
             self.connection.send(None)
 
     def give(self, job: Any) -> None:
-        """Send a job to the worker; if the worker has died, the next read
-        reports the job as lost.
+        """Send a job to the worker process.
+
+        If the worker has died, no error is raised here. The pool reports the job as lost when it
+        next reads from the worker.
         """
         self.job, self.used = job, True
         self.watchdog.begin()

@@ -81,14 +81,14 @@ class Executors(OptionGroup, frozen=True):
 
 
 class DaskChoice(Struct, frozen=True):
-    """The address of a Dask scheduler, in Dask's format, and the stores its workers can read."""
+    """The settings of a backup on Dask: the scheduler's address and the TiKV stores to back up."""
 
     address: str
     stores: tuple[ClusterStore, ...]
 
     @property
     def paths(self) -> list[Path]:
-        """The default path of each store, in the order of `stores`."""
+        """The data directory of each store, as listed in the --cluster file."""
         return [store.path for store in self.stores]
 
     @property

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from bkctl.storage.url import StorageSpec
 
 _NAME_HINT = (
-    "this corruption was found only while reading records. To skip the affected keys too, use a "
-    "--name that ends in -partial"
+    "--skip-damaged could not skip this corruption, because it was found only while reading "
+    "records. To skip the affected keys too, run the backup with a --name that ends in -partial"
 )
 _SALVAGE_HINT = (
     "the store is corrupt. Back up another replica to get all data, or use --skip-damaged to "
@@ -104,7 +104,10 @@ def log_resumable(report: Report) -> None:
 
 
 def load_report_table_names(report: Report, storage: StorageSpec, cipher: Cipher | None) -> None:
-    """Load table names from a backup, even an unfinished one, to show keys by table name."""
+    """Load a backup's TiDB table names, so that messages can show them in place of table IDs.
+
+    This also works for an unfinished backup, whose names are read from the files written so far.
+    """
     if report.is_published:
         load_table_names(storage, report.name, cipher)
         return
@@ -130,8 +133,8 @@ def _log_replicas(report: Report) -> None:
     above = sum(each.above for each in unconfirmed)
     message = (
         "cannot confirm that this store has all acknowledged writes for "
-        f"{format_count(len(unconfirmed) - behind, 'Region')} of {len(report.replicas):,}, because "
-        "commits also depend on other replicas"
+        f"{format_count(len(unconfirmed) - behind, 'Region')} of {len(report.replicas):,}, "
+        "because other replicas may have committed newer writes"
     )
     if behind:
         message += f"; writes are known to be missing in {format_count(behind, 'Region')}"
@@ -150,8 +153,8 @@ def _log_lost(report: Report) -> None:
     if len(reasons) > _MAX_REASONS:
         shown += f"; and {len(reasons) - _MAX_REASONS:,} more"
     message = (
-        f"the backup omits keys {keys}, which the store has lost: {shown}; report.json lists "
-        "all of them"
+        f"the backup omits keys {keys}, which cannot be read from the corrupt store: {shown}; "
+        "report.json lists all omitted key ranges"
     )
     log.warning("lost", message, ranges=len(keys.ranges))
 

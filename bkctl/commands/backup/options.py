@@ -136,7 +136,10 @@ class Parts(OptionGroup, frozen=True):
     ] = None
 
     def check(self, window: Window) -> None:
-        """Raise UsageError for --part without an absolute --end-ts, or --wait without --part."""
+        """Check that --part and --wait are used correctly, and raise UsageError if they are not.
+
+        --part requires an absolute --end-ts, and --wait requires --part.
+        """
         if not self.part:
             if self.wait is not None:
                 raise UsageError("--wait requires --part; add --part, or remove --wait")
@@ -244,8 +247,10 @@ class BackupOptions(OptionGroup, frozen=True):
         )
 
     def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
-        """Build the backup request, with the stores of `dask` if set. Raise
-        UsageError if invalid.
+        """Build the backup request from the command's options.
+
+        If `dask` is set, its stores are backed up instead of those in --db. Raise UsageError if an
+        option is invalid.
         """
         from bkctl.backup.dispatch.lock_retry import Timeout
         from bkctl.backup.dispatch.resolve_locks import OnlineCluster

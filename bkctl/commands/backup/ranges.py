@@ -128,8 +128,8 @@ def ranges(
     choose = _key_selector(table_filter(tables), keys.window_reader(is_raw=raw.raw))
     if choose is not None and (raw.raw or not opening):
         raise UsageError(
-            "table names require the table schemas in a TiDB store; specify the store with "
-            "--db, without --raw"
+            "cannot select keys by table name without the table schemas from a TiDB store; "
+            "specify the store with --db, and do not use --raw"
         )
     if not keys.named:
         start_key, end_key = keys.window_of(pd, secured, is_raw=raw.raw)
@@ -175,9 +175,11 @@ def _opened(
 
 
 class _Shown(Struct, frozen=True):
-    """A backup plan to print, with the ranges that the stores reject and each replica's status.
+    """The data that `bkctl ranges` prints: a backup plan and the results of checking it.
 
-    If replicas were selected among stores, `chosen` maps Region ID to the store ID and the reason.
+    `refused` lists the key ranges that conflict with the stores' own Region records. If replicas
+    were selected among stores, `chosen` maps each Region ID to the selected store's ID and the
+    reason.
     """
 
     plan: Plan
@@ -222,7 +224,11 @@ def _make_plan(
 
 
 def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
-    """Return a function that finds the keys selected by table names, or None if none are used."""
+    """Return a function that computes which keys to back up from a store's table schemas.
+
+    The function applies --filter and any table names in --start-key and --end-key. Return None if
+    no option refers to a table by name.
+    """
     if wanted is None and read_window is None:
         return None
 
@@ -301,7 +307,7 @@ def _describe_scope(scope: Scope) -> str:
 
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
-    """Yield the named lists of the JSON output. Their rows are generated lazily."""
+    """Yield the name and rows of each list in the --json output of `bkctl ranges`."""
     from bkctl.ui.reports.plans import raw_gaps
 
     plan = shown.plan

@@ -1,4 +1,4 @@
-"""Run a backup or a per-store backup (--part), and report the result."""
+"""Run a backup, or one store's share of a cluster backup (--part), and report the result."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ _RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
 
 
 class Reporting(Struct, frozen=True):
-    """The settings for reporting a run's progress and result. `asked_jobs` is --jobs, if set."""
+    """The settings for reporting a backup's progress and result.
+
+    `asked_jobs` is the value of --jobs, or None if the user did not specify it.
+    """
 
     watch: Watch
     progress: ProgressMode
@@ -63,7 +66,11 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
-    """Take a per-store backup, and report its result and the work left to other stores."""
+    """Back up this machine's store as its share of a cluster backup (--part), and print the result.
+
+    Work that is left to other stores is logged. `wait` is the value of --wait: how long to wait for
+    the backups of those stores.
+    """
     from bkctl.backup.parts.part import take_store_backup
 
     if request.read_window is not None:
@@ -87,8 +94,8 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
         log.warning(
             "wait",
             (
-                "--wait timed out: the remaining ranges of this store depend on the backups of "
-                "other stores"
+                "--wait timed out: the remaining key ranges of this store cannot be backed up "
+                "until the other stores have run bkctl backup --part"
             ),
         )
         raise typer.Exit(_RANGES_FAILED)
@@ -98,7 +105,11 @@ def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> 
 def _running(
     operation: str, request: BackupRequest, reporting: Reporting
 ) -> Iterator[tuple[Listener, Stop]]:
-    """Yield a progress listener and a signal flag for a run, and report the run if it fails."""
+    """Set up progress reporting and signal handling for the backup that runs in the block.
+
+    Yield the progress listener and the flag that a signal sets. If the block raises BkctlError, a
+    failure report is recorded for hooks and metrics.
+    """
     watch, started_at = reporting.watch, time.time()
     watch.failed = lambda error: failed_report(request, error, started_at)
     log.detail(
@@ -163,8 +174,8 @@ def _print_part_summary(report: Report) -> None:
     page, counts = Page.of_stdout(), report.ranges
     state = "finished" if report.status == "ok" else report.status
     page.line(
-        f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, "
-        "not sealed yet"
+        f"{page.bold(report.name)}: per-store backup of store {report.store_id} {state}, not "
+        "sealed yet (bkctl seal finalizes the backup)"
     )
     page.line(f"  where   {report.storage}")
     page.line(_window_line(report))

@@ -79,9 +79,10 @@ def warn_about_misspelled_variables(command: Any) -> None:
 
 
 def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
-    """Return a command's string setting from `config` or the default file, or None if unset.
+    """Read the value of option `name` for `command` from the configuration file.
 
-    Raise UsageError if the file cannot be read.
+    `config` is the file's path, or None for the default file. Return None if the option is not set
+    to a string. Raise UsageError if the file cannot be read.
     """
     path = config or _default_file()
     document = {} if path is None else _read(path)
@@ -92,7 +93,11 @@ def setting_in_file(command: str, name: str, config: Path | None) -> str | None:
 
 
 def value_origin(ctx: Any, name: str) -> str:
-    """Return "from FILE" or "from VARIABLE" for a parameter set that way, otherwise ""."""
+    """Describe where the value of option `name` came from, for use in an error message.
+
+    Return "from FILE" for the configuration file and "from VARIABLE" for an environment variable.
+    Return an empty string for a command-line or default value.
+    """
     source = ctx.get_parameter_source(name)
     if source is not None and source.name == "DEFAULT_MAP":
         return f"from {ctx.meta['bkctl.config']}"
@@ -138,7 +143,8 @@ def _check_depth(path: Path, text: str) -> None:
     for number, line in enumerate(text.splitlines(), 1):
         if line.count(".") > _MAX_DOTS and _QUOTED.sub("", line).count(".") > _MAX_DOTS:
             raise UsageError(
-                f"{path}: line {number} has a dotted key with more than {_MAX_DOTS} parts"
+                f"{path}: invalid configuration file: line {number} has a dotted key with more "
+                f"than {_MAX_DOTS} parts"
             )
 
 
@@ -182,9 +188,11 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Return the options of the first command that accepts `key`, or of all if none does.
+    """Find the command that a top-level key of the configuration file belongs to.
 
-    `commands` is consumed lazily, because loading a command is slow.
+    Return the options, by name, of the first command that accepts `key`. If no command accepts it,
+    return the options of all commands. `commands` is consumed lazily, because loading a command is
+    slow.
     """
     everywhere: dict[str, Any] = {}
     for known in commands:

@@ -35,7 +35,10 @@ def env_name(option: str) -> str:
 
 
 def option(*names: str, **settings: Any) -> Any:
-    """Declare an option that also has an environment variable; `settings` go to `typer.Option`."""
+    """Declare a Typer option that can also be set through its `BKCTL_…` environment variable.
+
+    `settings` are passed to `typer.Option`.
+    """
     variable = env_name(names[0].split("/")[0])
     return typer.Option(*names, envvar=variable, show_envvar=False, **settings)
 

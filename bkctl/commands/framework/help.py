@@ -57,7 +57,7 @@ def write_help(command: Any, ctx: Any, formatter: Any) -> None:
 
 
 def argument_metavar(parameter: Any) -> str:
-    """Return an argument's metavar, such as `[NAME]...`, without Typer's brackets and type."""
+    """Return the placeholder for a positional argument in the help, such as `NAME...`."""
     return str(parameter.metavar or parameter.name.upper())
 
 
@@ -85,7 +85,10 @@ def _is_everyday(command: Any, parameter: Any) -> bool:
 def _write_options(
     ctx: Any, formatter: Any, parameters: Sequence[Any], *, is_short: bool = False
 ) -> None:
-    """Write options under their group headings; with `is_short`, only each first clause."""
+    """Write the list of options to the help, grouped under their headings.
+
+    With `is_short`, each option's description is cut after its first clause.
+    """
     groups: dict[str, list[tuple[str, str]]] = {}
     for parameter in parameters:
         if (record := parameter.get_help_record(ctx)) is None:

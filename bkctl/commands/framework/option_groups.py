@@ -29,7 +29,11 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
     """A set of parsed options. Each field is an option or a nested group, and has a default."""
 
     def compared(self) -> dict[str, object]:
-        """Return the `COMPARED` options that differ from their defaults, as JSON values by name."""
+        """Return the options that must stay the same in every run that works on one backup.
+
+        These are the fields marked `COMPARED`. The result maps each option name to its JSON value,
+        and omits options that have their default value.
+        """
         found: dict[str, object] = {}
         for field in _fields(type(self)):
             value = getattr(self, field.name)

@@ -49,7 +49,10 @@ class Encryption(OptionGroup, frozen=True):
     ] = None
 
     def cipher(self) -> Cipher | None:
-        """Return the configured cipher, or None for no encryption. Raise UsageError if invalid."""
+        """Return the cipher that the --crypter.* options specify, or None for no encryption.
+
+        Raise UsageError if the options are invalid.
+        """
         method, key, key_file = self.crypter_method, self.crypter_key, self.crypter_key_file
         if method is None and key is None and key_file is None:
             return None
@@ -58,10 +61,11 @@ class Encryption(OptionGroup, frozen=True):
         return make_cipher(method, key, key_file, lambda message: log.warning("key_file", message))
 
     def optional_cipher(self) -> Cipher | None:
-        """Return the key for a command that needs one only for backups that br encrypted.
+        """Return the backup encryption cipher, or None if no usable key is configured.
 
-        An unusable key is a warning: a shared configuration may name a file that only the user who
-        takes the backups can read.
+        This is for commands that need a key only to read backups that br encrypted. An unusable key
+        causes a warning instead of an error, because a shared configuration may name a key file
+        that only the backup user can read.
         """
         try:
             return self.cipher()

@@ -44,10 +44,10 @@ class GarbageCollection(OptionGroup, frozen=True):
     ] = None
 
     def safe_point(self, cluster: OnlineCluster | None, *, pd_has_other_use: bool) -> int | None:
-        """Return the GC safe point from --gc-safe-point or else from PD, or None without either.
+        """Return the cluster's GC safe point, taken from --gc-safe-point or fetched from PD.
 
-        `pd_has_other_use` says whether --pd is also needed for another purpose. If it is not,
-        specifying both options raises UsageError.
+        Return None if neither --gc-safe-point nor --pd is set. If both are set, raise UsageError,
+        unless `pd_has_other_use` says that --pd is needed for another purpose.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not pd_has_other_use:
@@ -61,9 +61,10 @@ class GarbageCollection(OptionGroup, frozen=True):
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 
     def hold(self, cluster: OnlineCluster | None) -> GcHold | None:
-        """Return the manager of the service GC safe point, or None if none is to be set.
+        """Return an object that keeps a service GC safe point in PD, to delay GC during the backup.
 
-        Raise UsageError if --gc-ttl is invalid.
+        Return None without --pd, with --gc-safe-point, or if --gc-ttl is 0. Raise UsageError if
+        --gc-ttl is invalid.
         """
         seconds = duration("--gc-ttl", self.gc_ttl)
         if self.gc_safe_point is not None or cluster is None or not seconds:

@@ -53,9 +53,10 @@ class KeyOptions(OptionGroup, frozen=True):
     ] = KeyFormat.HEX
 
     def window(self) -> tuple[bytes, bytes]:
-        """Return the start and end as unencoded user keys; an empty key means unbounded.
+        """Parse --start-key and --end-key into unencoded user keys.
 
-        Raise UsageError, naming the option, for an invalid key or range.
+        An empty key means that the range is unbounded on that side. Raise UsageError, naming the
+        option, for an invalid key or range.
         """
         return _checked(
             self._parse("--start-key", self.start_key), self._parse("--end-key", self.end_key)
@@ -63,7 +64,7 @@ class KeyOptions(OptionGroup, frozen=True):
 
     @property
     def named(self) -> tuple[str, ...]:
-        """The start and end keys that use a table name, such as `shop.orders_r7`."""
+        """The --start-key and --end-key values that name a table, like `shop.orders_r7`."""
         given = (text for text in (self.start_key, self.end_key) if text)
         return tuple(text.strip() for text in given if is_named(text, self.key_format))
 
@@ -98,8 +99,8 @@ def _naming(option_name: str) -> Iterator[None]:
 def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
     if last and last <= first:
         raise UsageError(
-            f"--end-key {last.hex().upper()} is not after --start-key "
-            f"{first.hex().upper()}; ranges are [start, end)"
+            f"--end-key {last.hex().upper()} is not after --start-key {first.hex().upper()}, so "
+            "the key range is empty; the end key is exclusive"
         )
     return first, last
 

@@ -91,11 +91,14 @@ class Log(OptionGroup, frozen=True):
 
 
 def log_options(log: Log) -> None:
-    """Declare the logging options in a signature that `with_log_options` passes to Typer."""
+    """Do nothing: this function exists only so that Typer builds the logging options from it."""
 
 
 def with_log_options(command: Any, empty_app: typer.Typer) -> Any:
-    """Append the logging options to `command` and return it. `empty_app` is an empty Typer app."""
+    """Add the logging options, such as --log-file and --quiet, to `command` and return it.
+
+    `empty_app` is an unused Typer app, which is needed to build the options.
+    """
     empty_app.command()(flattened(log_options))
     for parameter in typer.main.get_command(empty_app).params:
         parameter.expose_value = False

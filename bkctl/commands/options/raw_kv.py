@@ -39,8 +39,9 @@ class Raw(OptionGroup, frozen=True):
     ] = None
 
     def family(self) -> str:
-        """Return the column family to read in RawKV mode; raise UsageError for
-        --cf without --raw.
+        """Return the column family to read in RawKV mode.
+
+        Raise UsageError if --cf is specified without --raw.
         """
         if self.cf is not None and not self.raw:
             raise UsageError(

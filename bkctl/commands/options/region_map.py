@@ -39,7 +39,10 @@ StoreId = Annotated[
 
 @contextlib.contextmanager
 def naming_region_map(choice: str) -> Iterator[None]:
-    """Replace the generic "region map" prefix of errors in the block with the map's source."""
+    """Make each RegionMapError raised in the block name the source of the Region map.
+
+    `choice`, the value of --region-map, replaces the generic "region map" prefix of the message.
+    """
     try:
         yield
     except RegionMapError as e:
@@ -76,11 +79,14 @@ def load_region_map(
     pd_urls: str | None = None,
     tls: Tls | None = None,
 ) -> tuple[RegionMap, list[Skipped]]:
-    """Load the Region map that --region-map selects; also return Regions recorded without data.
+    """Load the Region map from the source that --region-map selects.
 
-    A file called `store`, `pd` or `none` must be written like `./store`. If `store_id` is None, use
-    the store's own ID. Raise RegionMapError, SourceError or CorruptionError, or UsageError if
-    `store` is selected without a store or `pd` without a PD address.
+    Return the map and a list of skipped Regions, which the store has a record of but no data for.
+    `choice` is `store`, `pd`, `none` or a file path. A file with one of those names must be written
+    like `./store`. If `store_id` is None, the store's own ID is used.
+
+    Raise UsageError if `store` is selected without a store, or `pd` without a PD address. Loading
+    may also raise RegionMapError, SourceError or CorruptionError.
     """
     from bkctl.regions import local_state, pd
     from bkctl.regions.region_map import RegionMap, whole_key_space

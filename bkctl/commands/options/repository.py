@@ -32,7 +32,11 @@ class Repository(OptionGroup, frozen=True):
     ] = None
 
     def spec(self, cipher: Cipher | None = None) -> StorageSpec:
-        """Parse the URL, or raise UsageError. `cipher` is for metadata that br encrypted."""
+        """Parse the --storage URL into the settings for opening the backup repository.
+
+        `cipher` decrypts backup metadata that br encrypted. Raise UsageError if the URL is missing
+        or invalid.
+        """
         return parse_storage_option(required("--storage", self.storage), cipher)
 
     def open(self, cipher: Cipher | None = None) -> AbstractContextManager[Storage]:

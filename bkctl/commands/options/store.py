@@ -105,7 +105,7 @@ class SourceAccess(OptionGroup, frozen=True):
         salvages: bool = False,
         store_id: int | None = None,
     ) -> list[SourceOptions]:
-        """Return the `SourceOptions` for each path in `stores`, expanding glob patterns.
+        """Return the settings for opening each TiKV store in `stores`, expanding glob patterns.
 
         `name` is the option that supplied the paths, for use in messages.
         """
@@ -170,7 +170,7 @@ def check_region_map(choice: str) -> None:
 
 
 def _stores_at(name: str, path: Path) -> list[Path]:
-    """Return the stores inside `path` if it is a directory of stores, otherwise `[path]`."""
+    """Return the TiKV data directories inside `path`, or `[path]` if it contains none."""
     from bkctl.store.datadir.layout import stores_in
 
     if not (found := stores_in(path)):

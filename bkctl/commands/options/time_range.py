@@ -52,7 +52,7 @@ class Window(OptionGroup, frozen=True, dict=True):
 
     @cached_property
     def end(self) -> int:
-        """The end timestamp. Without --end-ts, it is the time at which this is first read."""
+        """The backup's end timestamp: --end-ts, or the current time when this is first accessed."""
         return parse_timestamp("now") if self.end_ts is None else int(self.end_ts)
 
     @property
@@ -69,9 +69,9 @@ class Window(OptionGroup, frozen=True, dict=True):
             )
 
     def warn_of_future(self) -> None:
-        """Warn if the end timestamp is in the future, since earlier commits may still arrive.
+        """Warn if --end-ts is in the future, because the backup would miss commits made until then.
 
-        The maximum TSO is exempt: TiKV uses it to mean "all data".
+        The maximum TSO causes no warning: TiKV uses it to mean "all data".
         """
         now = time.time()
         if self.end != MAX_TSO and is_in_future(self.end, now):

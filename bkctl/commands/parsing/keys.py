@@ -21,7 +21,10 @@ class KeyFormat(str, Enum):
 
 
 def is_named(text: str, key_format: KeyFormat | str) -> bool:
-    """Return whether a key uses a table name, and so must be resolved by `NamedKeys`."""
+    """Return whether a command-line key contains a table name, as `shop.orders_r7` does.
+
+    Such a key cannot be parsed without the table schemas.
+    """
     return "." in text and KeyFormat(key_format) in (KeyFormat.HEX, KeyFormat.TABLE)
 
 
@@ -62,7 +65,10 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
 
 
 def _decoded(key: bytes) -> bytes:
-    """Decode `key` if it is a valid encoded key, and log a notice; otherwise return it as is."""
+    """Remove TiKV's memcomparable encoding from `key`, and log a notice that this was done.
+
+    A key that is not validly encoded is returned unchanged.
+    """
     try:
         raw_key = decode(key)
     except CorruptionError:

@@ -18,7 +18,7 @@ _MAX_DIGITS = 18
 
 
 def enable_fast_parsing(parameter: Any) -> Any:
-    """Make a Typer parameter try this module's fast conversion first, and return it."""
+    """Make a Typer parameter convert simple values without importing pydantic, and return it."""
     parameter.get_runtime_param = _FastCoercion
     if getattr(parameter, "multiple", False):
         parameter.split_envvar_value = _split_variable
@@ -31,7 +31,7 @@ def _split_variable(text: str) -> list[str]:
 
 
 class _FastCoercion:
-    """A replacement for Typer's runtime coercion object that tries the fast conversion first."""
+    """A converter of option values that uses Typer's slower conversion only as a fallback."""
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
         """Convert a raw option value to its declared type, falling back to Typer."""
@@ -78,7 +78,10 @@ def _convert(value: Any, kind: Any, info: Any) -> Any:
 
 
 def _describe_invalid(value: Any, kind: Any, info: Any) -> str:
-    """Return a clearer message than Typer's for an invalid value, or "" if there is none."""
+    """Return an error message for an invalid choice, boolean or integer option value.
+
+    For other types, return an empty string, so that Typer's own message is used.
+    """
     shown = ascii(str(value)[:60])
     if isinstance(kind, type) and issubclass(kind, Enum):
         return f"{shown} is not one of {', '.join(str(each.value) for each in kind)}"

@@ -22,7 +22,10 @@ def size(name: str, text: str) -> int:
 
 
 def rate(name: str, text: str | None) -> int | None:
-    """Parse a rate into bytes per second (None if unlimited), or raise UsageError for `name`."""
+    """Parse a rate limit such as `50MiB` into bytes per second, or return None if `text` is None.
+
+    Raise UsageError, naming the option `name`, if the rate is invalid or too low.
+    """
     if text is None:
         return None
     found = size(name, text)

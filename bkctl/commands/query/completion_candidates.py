@@ -68,7 +68,10 @@ def _split(line: str) -> list[str]:
 
 
 def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidate]:
-    """Yield every candidate for the last word's position, without filtering by its prefix."""
+    """Yield all tab completions that are allowed at the position of the last word in `words`.
+
+    The caller filters them by what the user has typed so far.
+    """
     command, given = _command_of(ctx, group, words[:-1])
     current = words[-1]
     parameters = command.get_params(ctx)
@@ -90,7 +93,10 @@ def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidat
 
 
 def _command_of(ctx: Any, group: Any, words: Sequence[str]) -> tuple[Any, Sequence[str]]:
-    """Return the command named in `words` and the words after it, or `group` and all words."""
+    """Find the subcommand in the typed `words`, and return it with the words that follow it.
+
+    If no subcommand has been typed yet, return the top-level command `group` and all words.
+    """
     parameters, value_of = group.get_params(ctx), None
     for position, word in enumerate(words):
         if value_of is None and word in group.list_commands(ctx):
@@ -146,7 +152,10 @@ def _values(command: Any, parameter: Any, words: Sequence[str]) -> Iterator[Cand
 
 
 def _backups(command: str, words: Sequence[str], is_complete: bool) -> list[str]:
-    """Return the names of complete (or else unfinished) local backups, newest first."""
+    """Return backup names from a local repository for tab completion, newest first.
+
+    `is_complete` selects either the complete backups or the unfinished ones.
+    """
     url = _given("--storage", words) or os.environ.get("BKCTL_STORAGE")
     try:
         if url is None:

@@ -145,7 +145,11 @@ def get(
 
 
 def check_choice(backup: str | None, at: int | None) -> None:
-    """Raise UsageError if both NAME and --at are set, or if --redact would hide the output."""
+    """Validate the options that `bkctl get` and `bkctl scan` share.
+
+    Raise UsageError if both a backup name and --at are set, or if --redact is on, which would hide
+    the keys that these commands print.
+    """
     if backup is not None and at is not None:
         raise UsageError("NAME and --at cannot be used together; specify only one")
     if redaction.is_on():

@@ -178,7 +178,9 @@ def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: boo
     from bkctl.ui.terminal import output
 
     if not openings:
-        raise UsageError("--raft shows a store's Raft log; specify --db PATH")
+        raise UsageError(
+            "--raft requires a TiKV store to read the Raft log from; specify --db PATH"
+        )
     replicas = _replicas(openings, allow_minority)
     replica_statuses = [replica_status for _, replica_status, _ in replicas]
     is_several = len(openings) > 1
@@ -230,7 +232,10 @@ def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
 
 
 def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
-    """Print all Regions that the store has data for, including those a Region map would drop."""
+    """Print a store's Regions in PD's JSON format, including overlapping and duplicate ones.
+
+    For the Regions in `skipped`, only a count per reason is logged.
+    """
     from bkctl.regions import pd
 
     every = [*loaded.regions, *(dropped.region for dropped in loaded.dropped)]

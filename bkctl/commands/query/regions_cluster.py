@@ -26,7 +26,11 @@ _SKIPPED = ("region_id", "reason", "start_key", "end_key")
 
 
 class Shown(Struct, frozen=True):
-    """A cluster's Regions in key order, the skipped Regions, and encoded ranges no store has."""
+    """The data that `bkctl regions` prints for a cluster.
+
+    `rows` has the Regions in key order, and `skipped` has the Regions that were left out. `gaps`
+    has the ranges of encoded keys that no store covers.
+    """
 
     rows: tuple[ClusterRow, ...]
     skipped: tuple[Skipped, ...]
@@ -98,10 +102,10 @@ def _hex(key: bytes) -> str:
 
 
 def list_replicas(stores: Stores) -> list[tuple[int, ReplicaStatus, bool]]:
-    """Return the store ID, Raft status and selection flag of every replica on every store.
+    """List every Region replica on the stores as (store ID, Raft status, is selected).
 
-    The list is sorted by start key, Region ID and store ID. A skipped Region has no selected
-    replica.
+    The selected replica is the one that a backup would read. A skipped Region has none. The list is
+    sorted by start key, Region ID and store ID.
     """
     numbers = {} if stores.regions is None else stores.regions.numbers
     found = [

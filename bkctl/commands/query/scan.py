@@ -98,29 +98,36 @@ def scan(
 
 
 class _Found:
-    """A lazy scan of a key range up to a limit, which also reports the ranges it did not return."""
+    """A scan of a key range in a backup chain that stops after `limit` keys.
+
+    After the scan, it can report which key ranges remain unread and which ones no backup covers.
+    """
 
     def __init__(self, reader: ChainReader, start: bytes, end: bytes, limit: int) -> None:
         self._reader, self._start, self._end, self._limit = reader, start, end, limit
         self.next_key: bytes | None = None
 
     def read(self) -> Iterator[Entry]:
-        """Yield the entries up to the limit, then set `next_key` to the first key after them."""
+        """Yield the key-value entries of the range, up to the limit.
+
+        If more keys follow, `next_key` is set to the first of them.
+        """
         found = self._reader.scan(self._start, self._end)
         yield from with_rows(self._reader, islice(found, min(self._limit, sys.maxsize) or None))
         if (more := next(found, None)) is not None:
             self.next_key = more.key
 
     def not_covered(self) -> KeySet:
-        """Return the ranges in the scanned part that no backup in the chain covers."""
+        """Return the key ranges that the scan passed but that no backup in the chain covers."""
         from bkctl.repository.backupmeta.key_set import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)
         return missing.within(KeyRange(self._start, self.next_key or self._end))
 
     def left(self) -> list[tuple[bytes, bytes]]:
-        """Return the range that remains after the limit, or an empty list if
-        the scan is complete.
+        """Return the key range that was not read because of the limit, as a list of one range.
+
+        The list is empty if the scan reached the end.
         """
         return [] if self.next_key is None else [(self.next_key, self._end)]
 

@@ -148,10 +148,10 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
     if result.chain.holes or result.chain.uncovered:
         load_table_names(request.storage, result.chain.backups[-1].name, request.cipher)
     for hole in result.chain.holes:
-        log.warning("gaps", f"not merged: {hole}")
+        log.warning("gaps", f"some keys are not merged: {hole}")
     if result.chain.uncovered:
         message = (
-            f"the backup chain never covered keys {result.chain.uncovered}, so they are not merged"
+            f"no backup in the chain covers keys {result.chain.uncovered}, so they are not merged"
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(
@@ -204,7 +204,11 @@ def _document(result: MergeResult) -> dict[str, object]:
 
 
 def _state(result: MergeResult) -> str:
-    """Return the status of a merge that was not started: damaged, planned or nothing."""
+    """Return the JSON status of a merge that did not run.
+
+    It is "damaged" if the backup chain is corrupt, "planned" for a dry run, and "nothing" if the
+    chain has only one backup.
+    """
     if result.chain.findings:
         return "damaged"
     return "planned" if len(result.chain.backups) > 1 else "nothing"

@@ -145,7 +145,11 @@ AssumeDropped = Annotated[
     bool,
     options.option(
         "--assume-dropped",
-        help="Treat a table as dropped if a newer br backup has its database but not the table.",
+        help=(
+            "Allow pruning a br backup that has tables missing from newer br backups. A "
+            "table is assumed to have been dropped if a newer backup has its database but "
+            "not the table."
+        ),
     ),
 ]
 

@@ -51,7 +51,10 @@ def remove(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Take the repository lock, then build the removal plan, execute it and print the result."""
+    """Delete the backups that `make_plan` selects, and print the result.
+
+    The plan is built and executed while the repository lock is held.
+    """
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import execute_plan
     from bkctl.ui.reports import prunes

@@ -342,11 +342,16 @@ def _print_differences(page: Page, found: Verification) -> None:
     for line in _describe_later_changes(differences.since):
         page.line(f"  {line}")
     if differences.alone:
-        page.line(f"  compared without its base backups: {differences.alone}")
+        page.line(
+            f"  this incremental backup was compared without its base backups: {differences.alone}"
+        )
 
 
 def _describe_later_changes(since: Since) -> Iterator[str]:
-    """Yield a line for each group of keys that later changes in the store make incomparable."""
+    """Yield summary lines about keys that cannot be compared between the backup and the store.
+
+    These keys were changed, were deleted or have expired in the store.
+    """
     if since.changed:
         have = "has" if since.changed == 1 else "have"
         yield (

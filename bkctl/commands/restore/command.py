@@ -340,7 +340,7 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     if plan.holes or plan.uncovered or plan.limited_to:
         load_table_names(request.storage, plan.chain[-1].name, request.cipher)
     for hole in plan.holes:
-        log.warning("gaps", f"not restored: {hole}")
+        log.warning("gaps", f"some keys are not restored: {hole}")
     if plan.uncovered:
         message = f"the backup never covered keys {plan.uncovered}, so they are not restored"
         log.warning("gaps", message, gaps=len(plan.uncovered.ranges))
@@ -351,7 +351,13 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
         log.warning("incomplete", message, name=plan.chain[-1].name)
     if plan.limited_to is not None:
         keys = KeySet((plan.limited_to,))
-        log.warning("limited", f"{plan.chain[-1].name} is limited to keys {keys}")
+        log.warning(
+            "limited",
+            (
+                f"backup {plan.chain[-1].name} is limited to keys {keys}, so no other keys are "
+                "restored"
+            ),
+        )
 
 
 def _document(

@@ -162,8 +162,9 @@ class Files(OptionGroup, frozen=True):
     ] = KeysAs.HEX
 
     def codec(self) -> str:
-        """Return the compression codec's name; raise UsageError if the format
-        does not support it.
+        """Return the name of the compression codec for the exported files.
+
+        Raise UsageError if the file format does not support that codec.
         """
         if self.compression is None:
             return "zstd" if self.format is Format.PARQUET else "none"

@@ -36,7 +36,10 @@ def open_chain_contents(
     encryption: Encryption,
     destination: Destination,
 ) -> contextlib.AbstractContextManager[Contents]:
-    """Open the selected backup chain for export. A resumed export keeps its original backup."""
+    """Open the backup chain whose tables are to be exported, as a context manager.
+
+    With --resume and no backup selected, the backup that the interrupted export read is used again.
+    """
     from bkctl.export.sources.from_chain import chain_contents
 
     if names and len(names) > 1:
@@ -112,7 +115,10 @@ def stores_to_read(
 
 
 def _regions(store_id: int | None) -> RegionMapLoader:
-    """Return a loader of the store's own Regions, or of one Region for a non-TiKV RocksDB."""
+    """Return a function that loads the Region map from a store's own Region records.
+
+    A RocksDB directory without such records is treated as a single Region.
+    """
     by_store, single_region = region_map_loader("store", store_id), region_map_loader("none")
 
     def load(source: RecordSource) -> tuple[RegionMap, list[Skipped]]:
@@ -130,8 +136,9 @@ def open_store_contents(
     executor: LocalExecutor,
     is_cancelled: object,
 ) -> Iterator[Contents]:
-    """Snapshot the stores and plan the export; yield their contents while the
-    snapshots are held.
+    """Take snapshots of the TiKV stores and yield the data that the export will read from them.
+
+    The snapshots are released when the block ends.
     """
     from bkctl.export.sources.from_stores import store_contents
 

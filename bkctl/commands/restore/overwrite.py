@@ -33,7 +33,10 @@ AsNew = Annotated[
 def put_back(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Reset the keys to the backup's state, or count the changes in a dry run; return 0."""
+    """Reset keys in a running cluster to their state in the backup, and print the result.
+
+    A dry run only counts the keys that would change. Return the exit code, which is always 0.
+    """
     from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.progress.transfer import TransferLine
 

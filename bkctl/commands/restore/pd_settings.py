@@ -1,4 +1,7 @@
-"""`bkctl restore --pd`: reports the settings that take effect through PD, and TTL."""
+"""Report what `bkctl restore --pd` did with TiDB settings, and what the user still has to do.
+
+The settings include placement policies, resource groups, TiFlash replicas and table TTL.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +32,16 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
 
 
 def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield a warning for everything that the user has to act on, except failures."""
+    """Yield warnings about TiDB settings that need the user's attention after a restore.
+
+    Settings that PD rejected are reported by `describe_failures` instead.
+    """
     yield from report.problems
     for kind, label in _LABELS.items():
         if manual := report.select(Status.MANUAL, kind):
             yield (
-                f"not in force until you run the SQL in this command's output: {label} "
+                "these settings take effect only after you run the SQL in this command's output: "
+                f"{label} "
                 f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
     if tables := report.select(Status.ENABLED):
@@ -51,7 +58,7 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
 
 
 def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object]:
-    """Return the report as it appears in --json."""
+    """Convert the report about restored TiDB settings into a JSON object for the --json output."""
     return {
         "items": [
             {
@@ -68,7 +75,7 @@ def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object
 
 
 def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
-    """Print what bkctl restores to PD, followed by every statement that is left to run."""
+    """Print the settings that were restored to PD, and the SQL that the user must still run."""
     done, verb = (Status.PLANNED, "would be restored") if dry_run else (Status.RESTORED, "restored")
     for kind, label in (
         (SettingKind.RESOURCE_GROUP, "resource groups"),

@@ -35,7 +35,10 @@ _MAX_SHOWN = 50
 
 
 def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: str | None) -> str | None:
-    """Return the value if it came from the command line, otherwise None."""
+    """Return an option's value only if it was given on the command line.
+
+    A value from an environment variable or the configuration file is replaced with None.
+    """
     source = ctx.get_parameter_source(param.name or "")
     return value if source is not None and source.name == "COMMANDLINE" else None
 
@@ -145,7 +148,10 @@ def record_restore_result(
 def into_cluster(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Restore into a cluster (or plan it in a dry run), report the result, return the exit code."""
+    """Restore a backup into a running cluster, print the result, and return the exit code.
+
+    With `dry_run`, the restore is only planned.
+    """
     from bkctl.commands.restore import pd_settings as restore_settings
     from bkctl.restore.cluster.run import plan_into_cluster, restore_into_cluster
     from bkctl.ui.progress.transfer import TransferLine

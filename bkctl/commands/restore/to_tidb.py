@@ -110,7 +110,10 @@ class IntoTidb(OptionGroup, frozen=True):
 def into_tidb(
     request: ClusterRequest, address: str, tidb: IntoTidb, as_json: bool, *, dry_run: bool
 ) -> int:
-    """Restore tables (or plan it in a dry run), report the result, and return the exit code."""
+    """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
+
+    With `dry_run`, the restore is only planned.
+    """
     from bkctl.restore.tidb.run import TablesRequest, plan_tables, restore_tables
 
     what = request.what

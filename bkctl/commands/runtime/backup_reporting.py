@@ -33,10 +33,11 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 
 
 class Watchers(Struct, frozen=True):
-    """The hook and metrics settings of a run.
+    """The settings for reporting a command's result to the metrics file and the user's hooks.
 
-    `command` is the prefix of metric names, and `is_raw` selects the name of the scan phase. A
-    command with `makes_backup` produces a `Report`; any other produces a `CommandOutcome`.
+    `command` is the prefix of metric names. `is_raw` marks a RawKV backup, whose scan phase has a
+    different name in the metrics. If `makes_backup` is true, the command's result is a `Report`.
+    Otherwise it is a `CommandOutcome`.
     """
 
     command: str
@@ -46,7 +47,11 @@ class Watchers(Struct, frozen=True):
 
 
 class Watch:
-    """A monitored run. `report` is its result; `failed` builds one if the run produced none."""
+    """A collector of one command's metrics and result, which reports them when the command ends.
+
+    The command stores its result in `report`. If it fails before that, the function `failed` is
+    called to create a report from the error.
+    """
 
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
         self._watchers = watchers
@@ -78,7 +83,11 @@ class Watch:
             self._metrics = TaskMetrics(self._watchers.command)
 
     def end(self, error: BaseException | None) -> None:
-        """Write the metrics file and run the hook. Their failures do not change the exit code."""
+        """Write the metrics file and run the user's --on-success or --on-failure hook.
+
+        `error` is the exception that ended the command, if any. A failure of either action does not
+        change the exit code.
+        """
         hooks, code = self._watchers.hooks, exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self._metrics is None and not hook[1]:
@@ -120,9 +129,10 @@ class Watch:
 
 @contextlib.contextmanager
 def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
-    """Run the block, then write metrics and run hooks. The block's exception propagates.
+    """Run a command in the block, then write the metrics file and run the user's hook.
 
-    Raise UsageError before the block starts if the metrics file is not writable.
+    An exception from the block is re-raised afterwards. Raise UsageError before the block starts if
+    the metrics file is not writable.
     """
     watch = Watch(watchers, failed)
     error: BaseException | None = None

@@ -38,9 +38,11 @@ def record_result(
     size: int = 0,
     errors: Iterable[Failure] = (),
 ) -> None:
-    """Record the running command's result for hooks and metrics, replacing any earlier one.
+    """Record the running command's result for the user's hooks and the metrics file.
 
-    See `CommandOutcome` for the meaning of the arguments.
+    `result` is the command's JSON output, and `name` is the backup that it worked on. `files` and
+    `size` are the number of files and bytes that it processed. A later call replaces the recorded
+    result.
     """
     failures = tuple(errors)[:MAX_REPORTED_FAILURES]
     _CurrentRun.outcome = CommandOutcome("", "", name, failures, files, size, 0.0, result)
@@ -48,7 +50,10 @@ def record_result(
 
 @contextlib.contextmanager
 def reporting_outcome(ctx: typer.Context) -> Iterator[None]:
-    """Run a command in the block, then write metrics and run hooks. Its exception propagates."""
+    """Run a command in the block, then write the metrics file and run the user's hook.
+
+    An exception from the block is re-raised afterwards. Nothing is reported for a dry run.
+    """
     command = ctx.info_name or ""
     if ctx.params.get("dry_run"):
         yield
@@ -115,11 +120,14 @@ def _keep(ctx: Any, param: Any, value: Any) -> Any:
 
 
 def watch_options(hooks: Hooks) -> None:
-    """Declare the hook options in a signature that `with_watch_options` passes to Typer."""
+    """Do nothing: this function exists only so that Typer builds the hook options from it."""
 
 
 def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:
-    """Append the hook options to `command` and return it. `empty_app` is an empty Typer app."""
+    """Add --on-success, --on-failure and --metrics-file to `command`, and return it.
+
+    `empty_app` is an unused Typer app, which is needed to build the options.
+    """
     empty_app.command()(flattened(watch_options))
     for parameter in typer.main.get_command(empty_app).params:
         parameter.expose_value = False

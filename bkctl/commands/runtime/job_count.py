@@ -17,7 +17,11 @@ def default_jobs() -> int:
 
 
 def bounded_jobs(asked: int | None, default: int | None = None) -> int:
-    """Return `asked` capped at four workers per core, with a notice if capped, or the default."""
+    """Return the number of workers to use, given `asked`, the value of --jobs.
+
+    A value above four workers per core is lowered, with a notice. Without --jobs, return `default`,
+    or a number based on the core count if that is None too.
+    """
     if asked is None:
         return default or default_jobs()
     if asked > (most := _bounded(asked)):

@@ -27,7 +27,11 @@ class Stop:
         if self.signum:
             raise CancelledError(signum)
         self.signum = signum
-        log.info("stopping", "stopping; interrupt again to abort immediately", signal=signum)
+        log.info(
+            "stopping",
+            "bkctl received a signal and is stopping; interrupt again to abort immediately",
+            signal=signum,
+        )
 
 
 @contextlib.contextmanager

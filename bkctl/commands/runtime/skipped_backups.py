@@ -1,4 +1,4 @@
-"""Warn about the backups that `latest` or `--at` skipped."""
+"""Warn about backups that were skipped when a backup was selected with `latest` or `--at`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from bkctl.ui.terminal import log
 
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
-    """Log a warning for each corrupt backup, and each warning about a backup of another scope."""
+    """Warn about backups that were skipped while selecting the backup to use.
+
+    `corrupt_names` are the backups that were skipped because they are corrupt. `warnings` are
+    complete messages about backups that cover different data.
+    """
     from bkctl.repository.catalog.listing import skipped_warning
 
     for name in corrupt_names:

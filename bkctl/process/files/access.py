@@ -17,8 +17,9 @@ _PRIVATE, _GROUP_READABLE = 0o077, 0o027
 
 
 class _CurrentModes:
-    """The current permission settings; `outside` is the original umask, or -1
-    if it is in effect.
+    """The process-wide state of the permission settings for new files.
+
+    `outside` is the user's original umask, or -1 if bkctl has not changed the umask.
     """
 
     outside = -1

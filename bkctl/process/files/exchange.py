@@ -29,7 +29,10 @@ def exchange(one: Path, other: Path) -> None:
 
 
 def can_exchange(folder: Path) -> bool:
-    """Test whether `exchange` works in `folder`, which must have no entries named `a` or `b`."""
+    """Test whether the file system of `folder` can swap two directories atomically.
+
+    The test temporarily creates the entries `a` and `b` in `folder`, so they must not exist.
+    """
     pair = folder / "a", folder / "b"
     for path in pair:
         path.mkdir()

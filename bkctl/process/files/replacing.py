@@ -18,8 +18,9 @@ def check_replaceable(path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Replace the file atomically and durably, with permissions `mode`; raise
-    OSError on failure.
+    """Replace the contents of the file at `path` with `data`, atomically and durably.
+
+    The new file gets the permissions `mode`. Raise OSError on failure.
     """
     target = _target(path)
     temporary = _write_temporary(target, data, mode)
@@ -37,8 +38,9 @@ def replace_file(path: Path, data: bytes, mode: int) -> None:
 
 
 def _target(path: Path) -> Path:
-    """Resolve symbolic links; raise OSError for a non-regular file, which a
-    rename would destroy.
+    """Return the real path of the file to replace, following symbolic links.
+
+    Raise OSError if it exists and is not a regular file, because a rename would destroy it.
     """
     target = Path(os.path.realpath(path))
     if target.is_dir():

@@ -51,16 +51,21 @@ def open_regular(path: Path | str, limit: int | None = None) -> int:
 
 
 def read_small(path: Path | str, limit: int, *, waits: bool = False) -> bytes:
-    """Read an entire file of at most `limit` bytes; raise the same errors as `open_regular`.
+    """Read an entire regular file of at most `limit` bytes.
 
     With `waits`, an anonymous pipe, such as a shell's `<(command)`, is also accepted and read to
-    its end.
+    its end. Raise UnfitFileError if the file has the wrong type or is too large, and OSError for
+    other failures.
     """
     return b"".join(read_pieces(path, limit, waits=waits))
 
 
 def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterator[bytes]:
-    """Yield the content of a file in chunks, with the same checks as `read_small`."""
+    """Yield the contents of a regular file in chunks.
+
+    With `waits`, an anonymous pipe is also accepted. Raise UnfitFileError if the file has the wrong
+    type or more than `limit` bytes.
+    """
     descriptor = _open_pipe(path) if waits and _is_unnamed(path) else open_regular(path, limit)
     try:
         left = limit + 1

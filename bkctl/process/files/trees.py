@@ -20,9 +20,10 @@ OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 @contextmanager
 def opened_folder(name: Path | str, parent: int | None = None) -> Iterator[int]:
-    """Open a directory and yield its descriptor; only links in the parent path are followed.
+    """Open a directory and yield its file descriptor.
 
-    Raise OSError on failure, and NotADirectoryError if `name` itself is a symbolic link.
+    Symbolic links are followed in every path component except the last. Raise NotADirectoryError if
+    `name` itself is a symbolic link, and OSError for other failures.
     """
     folder = os.open(name, OPEN_FOLDER, dir_fd=parent)
     try:
@@ -49,7 +50,10 @@ def remove_tree(parent: int, name: str) -> None:
 
 
 def empty_folder(folder: int, kept: str = "") -> None:
-    """Remove all entries of an open directory except `kept`, as `remove_tree` does."""
+    """Recursively remove all entries of an open directory, except the one named `kept`.
+
+    After a failure, continue with the other entries and raise the first OSError at the end.
+    """
     names = [name for name in os.listdir(folder) if name != kept]
     problem = _empty([_Level(folder, "", names)])
     if problem is not None:
@@ -65,8 +69,9 @@ class _Level(Struct):
 
 
 def _empty(levels: list[_Level]) -> OSError | None:
-    """Remove the remaining entries of the single level in `levels`; return the
-    first error, if any.
+    """Recursively remove the listed entries of a directory, and return the first error, if any.
+
+    `levels` is the stack of open directories. It must initially hold only the top directory.
     """
     # Iterative, because the tree may be arbitrarily deep.
     problem: OSError | None = None
