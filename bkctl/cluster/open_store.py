@@ -14,9 +14,10 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class OpenStore(Protocol):
-    """A store snapshot with its logs replayed; see `bkctl.cluster.replayed_store.RaftSource`.
+    """An open snapshot of a TiKV store, local or remote, with its WAL and Raft log replayed.
 
-    Snapshot paths refer to the machine that holds the store, which `place` identifies.
+    The snapshot's paths are on the machine that holds the store, which `place` names.
+    `bkctl.cluster.replayed_store.RaftSource` is the local implementation.
     """
 
     is_log_ignored: bool
@@ -26,7 +27,7 @@ class OpenStore(Protocol):
 
     @property
     def place(self) -> str:
-        """The executor's name for the store's machine; empty for this machine."""
+        """The name of the remote machine that holds the store, or "" if the store is local."""
 
     @property
     def path(self) -> Path:
@@ -54,7 +55,9 @@ class OpenStore(Protocol):
 
     @property
     def lineage(self) -> Lineage | None:
-        """The store's lineage at the time of the snapshot; None if it is not available here."""
+        """The record of the store's file history at the time of the snapshot, or None if
+        unavailable.
+        """
 
     def live_files(self) -> tuple[LiveFile, ...]:
         """Return the SST files of the store snapshot."""
@@ -63,8 +66,9 @@ class OpenStore(Protocol):
         """Return a database directory that contains the store snapshot without `files`."""
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Write a file for workers that lasts as long as the store snapshot,
-        and return its path.
+        """Write a temporary file that worker processes can read, and return its path.
+
+        The file is deleted together with the store snapshot.
         """
 
     def has_region_records(self) -> bool:

@@ -31,8 +31,10 @@ class RaftSource(Source):
         *,
         is_led: bool = False,
     ) -> None:
-        """Snapshot the store; with `is_led`, the caller must use `replaying`, then
-        `finish_opening`.
+        """Take a snapshot of the store, and apply its Raft log.
+
+        If `is_led` is set, the caller applies the log instead: it must use `replaying` and then
+        call `finish_opening`.
 
         In addition to the errors of `Source`, raise SourceError if the Raft log is missing, and
         CorruptionError if it is corrupt or belongs to another store.

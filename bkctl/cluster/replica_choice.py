@@ -38,13 +38,13 @@ class ReplicaCandidate(Struct, frozen=True):
 
 
 class Choice(Struct, frozen=True):
-    """The result of replica selection for one Region; `best` is None if no voter's log is
-    available.
+    """The result of selecting the replica from which one Region is read.
 
-    `config` is the newest available record of the Region. `decided` are the indexes of the stores
-    whose logs may be applied to the end. `lacking` names the missing voters if there is no quorum.
-    `unfit` is the reason why `best` cannot be read, and `is_troubled` is true if that reason is an
-    error in applying its Raft log.
+    `best` is the selected replica, or None if no voter's Raft log is available. `config` is the
+    newest available record of the Region. `decided` lists the indexes of the stores whose logs may
+    be applied to the end. `lacking` names the missing voters if there is no quorum. `unfit` is the
+    reason why `best` cannot be read. `is_troubled` is true if that reason is an error in applying
+    its Raft log.
     """
 
     region_id: int
@@ -212,7 +212,10 @@ def _is_log_available(replica_status: ReplicaStatus, config: ReplicaStatus, stor
 
 
 def _without_voters(choice: Choice, replicas: Sequence[ReplicaCandidate]) -> Choice:
-    """Select the readable replica with the newest log, without deciding any of its entries."""
+    """Select the readable replica with the newest Raft log, for a Region with no available voter.
+
+    The replica's uncommitted entries are not treated as committed.
+    """
     readable = [
         each
         for each in replicas

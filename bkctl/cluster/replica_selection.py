@@ -44,7 +44,10 @@ class Election:
         allow_minority: bool,
         each: Each = lambda ask, numbers: list(map(ask, numbers)),
     ) -> None:
-        """Prepare the selection; `each` calls a function for all stores, in turn or in parallel."""
+        """Prepare to select replicas among the stores in `replayers`.
+
+        `each` calls a function once per store, either sequentially or in parallel.
+        """
         self._replayers, self._allow_minority, self._each = replayers, allow_minority, each
         # Maps (store index, Region ID) to the conf_ver on which the last decision was based.
         self._decided: dict[tuple[int, int], int] = {}
@@ -73,7 +76,10 @@ class Election:
         return self._replayers[number].apply(decided)
 
     def _decide(self, choices: dict[int, Choice]) -> bool:
-        """Record which logs may be applied to the end, and return whether any of that is new."""
+        """Record which replicas may apply their Raft logs to the end.
+
+        Return whether this adds to the earlier decisions, so that the logs must be applied again.
+        """
         has_advanced = False
         for choice in choices.values():
             if not (choice.has_majority or self._allow_minority):

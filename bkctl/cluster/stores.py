@@ -107,8 +107,9 @@ class Stores:
         return self.choices is not None and not any(source.is_live for source in self.sources)
 
     def chosen(self) -> dict[int, tuple[int, str]] | None:
-        """Map Region ID to the selected store's ID and the reason; return None
-        without a selection.
+        """Return, by Region ID, the ID of the store selected for the Region and the reason why.
+
+        Return None if no replica selection was run.
         """
         if self.choices is None:
             return None
@@ -139,11 +140,13 @@ class LocalStores(Stores):
         allow_minority: bool = False,
         elect: Elect | None = None,
     ) -> None:
-        """Open the stores; `chooses` takes the Regions from the stores' own records, by selection.
+        """Snapshot the local stores, and apply their Raft logs.
 
-        With `allow_minority`, the newest available log is used even without a quorum. With `elect`,
-        that function runs the selection, and `choices` stays None. Raise UsageError for stores that
-        do not belong together, and the errors of RaftSource.
+        Replica selection runs if `chooses` is set or there are several stores. With
+        `allow_minority`, the newest available Raft log is used even without a quorum. If `elect` is
+        passed, that function runs the selection, and `choices` stays None.
+
+        Raise UsageError for stores that do not belong together, and the errors of RaftSource.
         """
         super().__init__((), None, allow_minority=allow_minority)
         self._elect = elect
@@ -177,10 +180,10 @@ class LocalStores(Stores):
 
 
 def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptions]:
-    """Return the options for opening stores together: several stores apply only committed entries.
+    """Adjust the stores' options so that the stores can be opened together.
 
-    Replica selection decides about the rest. Raise UsageError if several stores are combined with
-    --raft-log ignore.
+    With several stores, each one applies only committed Raft entries, and replica selection decides
+    about later entries. Raise UsageError if several stores are combined with --raft-log ignore.
     """
     if len(options) == 1:
         return list(options)
@@ -224,5 +227,8 @@ def open_stores(
 
 
 def open_source(options: SourceOptions) -> RaftSource:
-    """Open a single store without replica selection, with the retries of `open_stores`."""
+    """Open a single store and apply its Raft log, without replica selection.
+
+    If the store is running and its logs are inconsistent, retry with a new snapshot.
+    """
     return open_stores([options], chooses=False).own[0]

@@ -29,7 +29,10 @@ class Channels:
     """A thread-safe set of gRPC channels, each opened on first use."""
 
     def __init__(self, tls: Tls | None = None) -> None:
-        """Raise UsageError if gRPC is not installed or a TLS file cannot be read."""
+        """Create an empty set of gRPC channels that use the TLS settings `tls`.
+
+        Raise UsageError if gRPC is not installed or a TLS file cannot be read.
+        """
         # bkctl's own errors report what the gRPC core would log to stderr.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         try:
@@ -42,8 +45,9 @@ class Channels:
         self._lock = threading.Lock()
 
     def to(self, address: str) -> grpc.Channel:
-        """Return the channel to `host:port` or a URL. https:// or configured
-        TLS files enable TLS.
+        """Return the gRPC channel to an address, which is `host:port` or a URL.
+
+        The channel uses TLS if the URL starts with https:// or TLS files are configured.
         """
         import grpc
 
@@ -60,8 +64,9 @@ class Channels:
             return channel
 
     def tls_problem(self, address: str, seconds: float) -> str | None:
-        """Return the TLS problem of an address that did not respond, or None if TLS is not the
-        cause.
+        """Try a TLS handshake with a server that did not respond, and describe why it fails.
+
+        Return None if TLS is not the cause.
         """
         is_secure, target = self._target(address)
         host, _, port = target.rpartition(":")

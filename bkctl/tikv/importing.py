@@ -38,9 +38,10 @@ _MODE_TRY_SECONDS = 5.0
 
 
 class SstPart(Struct, frozen=True):
-    """A finished SST file whose records are between two encoded keys, both inclusive.
+    """An SST file that is ready to be uploaded to TiKV and ingested.
 
-    The upload replaces the end of the file at `path` with `ending`.
+    `first_key` and `last_key` are the inclusive bounds of its encoded keys. During the upload,
+    `ending` replaces the end of the file at `path`.
     """
 
     path: Path
@@ -60,7 +61,11 @@ class SstPart(Struct, frozen=True):
 
 
 class Importer:
-    """A thread-safe SST importer. `take` is called before bytes are sent, once per file's bytes."""
+    """A thread-safe client that uploads SST files to TiKV stores and ingests them.
+
+    The callback `take` receives the size of each chunk before it is sent. It is called only for a
+    file's first upload, not for further replicas or retries.
+    """
 
     def __init__(
         self, stores: StoreClient, api_version: int, take: Callable[[int], None] = lambda size: None

@@ -50,7 +50,10 @@ class _Outcome(Struct, frozen=True):
 
 
 class LockResolver:
-    """Resolves locks in a single thread. `ended` counts the transactions that it has resolved."""
+    """Resolves the locks of abandoned transactions in a running cluster. Not thread-safe.
+
+    `ended` counts the transactions that were resolved.
+    """
 
     def __init__(self, stores: StoreClient) -> None:
         self._stores = stores
@@ -99,10 +102,10 @@ class LockResolver:
                 key = page.locks[-1].key + b"\0"
 
     def end(self, lock: LockInfo) -> OpenLock | None:
-        """Resolve a lock that blocks a write, and the other locks of its transaction in that
-        Region.
+        """Resolve a lock that blocks a write, and its transaction's other locks in the same Region.
 
-        Return the lock if its transaction is alive. Raise as `resolve` does.
+        Return the lock if its transaction is still running, and None if it was resolved. Raise
+        ClusterError if the cluster does not respond in time.
         """
         ends, stays = self._find_outcomes((lock,), self._stores.pd.tso())
         if ends:
@@ -177,8 +180,10 @@ class LockResolver:
         rollback_if_not_exist: bool = False,
         force_sync_commit: bool = False,
     ) -> CheckTxnStatusResponse:
-        """Return the primary key's status. A caller_start_ts would push a live transaction, so none
-        is sent.
+        """Ask TiKV for the status of a lock's transaction, which its primary key records.
+
+        The request omits caller_start_ts, which would raise the min_commit_ts of a running
+        transaction.
         """
         request = kvrpcpb_pb2.CheckTxnStatusRequest(
             primary_key=lock.primary_lock,

@@ -8,7 +8,10 @@ from bkctl.regions.region import ROLES, Peer, Region, RegionEpoch
 
 
 def read_region(region: metapb_pb2.Region, leader: metapb_pb2.Peer | None = None) -> Region:
-    """Convert a Region message. Raise ClusterError if its ID or its key range is invalid."""
+    """Convert a protobuf Region message to bkctl's Region type.
+
+    Raise ClusterError if the Region's ID or key range is invalid.
+    """
     if region.id == 0 or (region.end_key and region.start_key >= region.end_key):
         raise ClusterError(
             f"PD returned Region {region.id} with an invalid ID or key range. Check that --pd "

@@ -126,7 +126,7 @@ class PdClient:
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """Make all threads that are waiting to retry give up within the block."""
+        """Cancel the retries of all threads that use this client while the `with` block runs."""
         self._ended.set()
         try:
             yield
@@ -208,7 +208,11 @@ class PdClient:
                     return
             if key == before:
                 deadline.wait(
-                    RetryCause.MOVED, f"PD's regions have a gap at key {key.hex().upper()}"
+                    RetryCause.MOVED,
+                    (
+                        "cannot list the cluster's Regions: PD's regions have a gap at key "
+                        f"{key.hex().upper()}"
+                    ),
                 )
             else:
                 deadline = self.deadline()
@@ -222,7 +226,11 @@ class PdClient:
             yield read_region(found.region, found.leader)
 
     def scatter(self, region_ids: Iterable[int], group: str) -> None:
-        """Ask PD to scatter Regions, evenly within `group`. `is_moving` reports the progress."""
+        """Ask PD to scatter Regions, so that the Regions of `group` are spread evenly over the
+        stores.
+
+        This does not wait for the Regions to move. Use `is_moving` to check the progress.
+        """
         request = pdpb_pb2.ScatterRegionRequest(
             header=self._header(),
             regions_id=region_ids,
@@ -251,10 +259,10 @@ class PdClient:
         return answer.safe_point
 
     def hold_gc(self, service: str, ts: int, seconds: int) -> int:
-        """Set the service GC safe point of `service` to `ts` for `seconds`, or remove it with 0.
+        """Set a service GC safe point at `ts` that expires after `seconds`.
 
-        Return the minimum of all service safe points. If that is later than `ts`, PD did not set
-        it.
+        Passing 0 seconds removes the safe point of `service`. Return the minimum of all service
+        safe points. If the result is later than `ts`, PD did not set the safe point.
         """
         request = pdpb_pb2.UpdateServiceGCSafePointRequest(
             header=self._header(), service_id=service.encode(), TTL=seconds, safe_point=ts
@@ -274,8 +282,9 @@ class PdClient:
         *,
         refusals: bool = False,
     ) -> _A:
-        """Send a request to the PD leader, with retries. With `refusals`, return error responses
-        too.
+        """Send a request to the PD leader, with retries, and return the response.
+
+        A response that reports an error is retried too, unless `refusals` is set.
         """
         import grpc
 

@@ -16,8 +16,9 @@ _REQUEST_KEYS = 1024
 
 
 class RawChange(Struct, frozen=True):
-    """The new value of a raw user key, or None to delete it. `ttl` is in
-    seconds, 0 for no expiry.
+    """A write to one RawKV key: a put of `value`, or a delete if `value` is None.
+
+    `ttl` is in seconds, and 0 means that the key never expires.
     """
 
     key: bytes
@@ -26,9 +27,11 @@ class RawChange(Struct, frozen=True):
 
 
 def write_raw(stores: StoreClient, family: str, changes: Sequence[RawChange]) -> None:
-    """Write at most a few MiB of changes, which must be in key order. `family` is empty in API V2.
+    """Write RawKV puts and deletes to a running cluster.
 
-    Raise ClusterError if a Region rejects them. Changes that were already written remain.
+    `changes` must be in key order and total at most a few MiB. `family` is the column family, which
+    must be empty in API V2. Raise ClusterError if a Region rejects a write. Earlier writes are not
+    undone.
     """
     puts = [change for change in changes if change.value is not None]
     deletes = [change for change in changes if change.value is None]

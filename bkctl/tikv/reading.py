@@ -20,9 +20,10 @@ Pairs = Iterator[tuple[bytes, bytes]]
 
 
 def pairs_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pairs:
-    """Yield the pairs of the user keys `[start, end)` that are visible at `ts`, in key order.
+    """Yield the key-value pairs in `[start, end)` that a running cluster has at timestamp `ts`.
 
-    Raise ClusterError if a lock blocks the read.
+    Keys are user keys, in ascending order. Raise ClusterError if a transaction lock blocks the
+    read.
     """
 
     def ask(key: bytes, limit: int) -> tuple[Any, Region]:

@@ -12,10 +12,11 @@ from bkctl.tikv.deadline import RetryCause
 
 
 class RegionRefusedError(ClusterError):
-    """A failed request to a Region that may succeed after the backoff for `cause`.
+    """Raised if a request to a Region failed but may succeed when it is retried.
 
-    `is_changed` means that the Region's epoch changed or that an uploaded file is gone, so the
-    request must be prepared again. `at_least` is the delay in seconds that the store requested.
+    `cause` determines the backoff, and `at_least` is the delay in seconds that the store requested.
+    `is_changed` means that the Region's epoch changed or an uploaded file is gone, so the request
+    must be prepared again.
     """
 
     def __init__(
@@ -49,7 +50,10 @@ _WAITING = (
 
 
 def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> ClusterError:
-    """Convert a Region error to an exception: RegionRefusedError if a retry can help."""
+    """Convert a Region error from TiKV to an exception, which the caller raises.
+
+    The result is a RegionRefusedError if a retry can help, and a plain ClusterError if it cannot.
+    """
     where = f"region {region.id} on store {store_id}"
     kind = next((field.name for field, _ in error.ListFields() if field.name != "message"), "")
     what = f"{where}: {kind.replace('_', ' ') or error.message or 'refused'}"

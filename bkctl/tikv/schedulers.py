@@ -87,7 +87,9 @@ def paused_schedulers(
 
 
 class _Pause:
-    """The schedulers that are paused, and the changed settings with their original values."""
+    """A pause of PD's schedulers, which remembers the original settings in
+    order to restore them.
+    """
 
     def __init__(self, urls: str, tls: Tls | None, store_count: int) -> None:
         self._urls, self._tls = urls, tls
@@ -101,8 +103,9 @@ class _Pause:
         self._found = {f"schedule.{name}": found[name] for name in wanted}
 
     def ask(self, seconds: int) -> None:
-        """Pause for `seconds` from now, or resume with 0. Raise UsageError if
-        PD rejects a request.
+        """Pause PD's schedulers for `seconds` from now, or resume them if `seconds` is 0.
+
+        Raise UsageError if PD rejects a request.
         """
         if seconds:
             self._names |= self._running()

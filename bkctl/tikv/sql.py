@@ -70,8 +70,10 @@ class SqlClient:
     """A SQL session that reconnects between statements if needed. Statements run one at a time."""
 
     def __init__(self, server: SqlServer) -> None:
-        """Connect. Raise UsageError if PyMySQL is missing or access is denied,
-        else ClusterError.
+        """Open a SQL session on the TiDB server.
+
+        Raise UsageError if PyMySQL is not installed or access is denied. Raise ClusterError if the
+        server cannot be reached.
         """
         self.server = server
         self._lock = threading.Lock()

@@ -195,7 +195,7 @@ class StoreClient:
         return found
 
     def services_of(self, store_id: int) -> Services:
-        """Return the gRPC stubs of a store. Raise as `store` does."""
+        """Return the gRPC stubs of a store, or raise ClusterError if PD does not know the store."""
         from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTStub
         from bkctl.codec.proto.tikvpb_pb2_grpc import TikvStub
 
@@ -215,8 +215,9 @@ class StoreClient:
             self._stores.pop(store_id, None)
 
     def learn(self, regions: Iterable[metapb_pb2.Region], before: Region) -> None:
-        """Cache the Regions that replaced `before`, assuming that their leader is on the same
-        store.
+        """Cache the Regions that replaced the Region `before`, for example after a split.
+
+        Their leaders are assumed to be on the same store as the leader of `before`.
         """
         leader = before.leader
         for message in regions:
@@ -257,7 +258,10 @@ def _first_to_ask(region: Region) -> Peer:
 
 
 def _next_to_ask(region: Region, silent: Peer) -> Peer | None:
-    """Return the next voter to ask after `silent`, or None if all were asked and PD should be."""
+    """Return the voter to try after the peer `silent` failed to respond.
+
+    Return None if no voter is left, in which case the caller must ask PD for the leader.
+    """
     peers = _voters(region)
     later = peers[peers.index(silent) + 1 :] if silent in peers else []
     return later[0] if later else None
@@ -274,7 +278,10 @@ def _region_error(response: Any) -> errorpb_pb2.Error | None:
 
 
 class RegionCache:
-    """A thread-safe cache of Regions by key. Only a Region's peers can detect a stale entry."""
+    """A thread-safe cache that finds the Region containing a key.
+
+    An entry may be stale until a TiKV store rejects a request that used it.
+    """
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []

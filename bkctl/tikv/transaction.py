@@ -39,9 +39,10 @@ _ROLLED_BACK = f"the transaction took too long, and another client rolled it bac
 
 
 class Transaction:
-    """A transaction of one or more changes in key order, which were computed as of `start_ts`.
+    """A TiKV transaction that writes a set of keys atomically with two-phase commit.
 
-    One thread calls `prewrite` and then `commit`, or `roll_back` after any failure.
+    The changes must be non-empty, in key order, and based on the data as of `start_ts`. Call
+    `prewrite` and then `commit` from one thread, and call `roll_back` after any failure.
     """
 
     def __init__(
@@ -136,7 +137,8 @@ class Transaction:
                 )
             except ClusterError as e:
                 raise ClusterError(
-                    f"{e}; so it is not known whether the keys are written"
+                    f"{e}; the commit was not confirmed, so it is not known whether the keys are "
+                    "written"
                 ) from None
             if not answer.error.ListFields():
                 return commit_ts

@@ -49,8 +49,10 @@ def change_peer(replica: Replica, request: _Admin) -> None:
 
 
 def change_peer_v2(replica: Replica, request: _Admin) -> None:
-    """Apply a ChangePeerV2 command: an empty one leaves the joint state,
-    several changes enter it.
+    """Apply a ChangePeerV2 Raft command, which changes the peers of a Region.
+
+    A command with several changes enters Raft's joint consensus state. A command with no changes
+    leaves that state.
     """
     _require(request, "change_peer_v2")
     changes = request.change_peer_v2.changes
@@ -115,9 +117,10 @@ def _state_after_peer_change(replica: Replica, region: metapb_pb2.Region) -> int
 def split(
     replica: Replica, request: _Admin, exists: Callable[[int], bool]
 ) -> list[metapb_pb2.Region]:
-    """Apply a split and return the new Regions, except those for which `exists` returns True.
+    """Apply a Region split command to a replica, and return the Regions that it creates.
 
-    Raise RejectedError for a split that TiKV rejects.
+    A new Region is left out of the result if `exists` returns True for its ID. Raise RejectedError
+    if TiKV would reject the split.
     """
     if request.cmd_type == raft_cmdpb_pb2.Split:
         requests, right_derive = [request.split], request.split.right_derive
@@ -241,7 +244,10 @@ def switch_witnesses(replica: Replica, request: _Admin) -> None:
 
 
 def compact_log(replica: Replica, request: _Admin) -> None:
-    """Apply CompactLog by updating the truncated state, which bkctl needs only to check merges."""
+    """Apply a CompactLog command by recording the index up to which the Raft log is truncated.
+
+    No entries are deleted. bkctl needs this index only to validate Region merges.
+    """
     compact, truncated = request.compact_log, replica.apply_state.truncated_state
     if (
         truncated.index + 1 < compact.compact_index <= replica.applied
@@ -253,7 +259,7 @@ def compact_log(replica: Replica, request: _Admin) -> None:
 
 def _require(request: _Admin, field: str) -> None:
     if not request.HasField(field):
-        raise ContradictionError(f"has no {field} field")
+        raise ContradictionError(f"has no {field} field, which its type requires")
 
 
 def _bump_epoch(region: metapb_pb2.Region, version: int = 0, conf_ver: int = 0) -> None:

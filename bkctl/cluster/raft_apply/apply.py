@@ -38,12 +38,12 @@ _Merge = raft_cmdpb_pb2.CommitMergeRequest
 
 
 class ApplyProgress(Struct):
-    """The result of applying one Region's Raft log: its initial position, progress and new state.
+    """The progress of applying one Region's Raft log to the KV store.
 
-    `log_position` is None if there was no log to apply. `trouble` is the error that prevented
-    required entries from being applied. Entries up to index `agreed` match those that a merge
-    carried. `through` is the recovery point that the unapplied entries impose; see
-    `bkctl.cluster.raft_apply.unapplied`.
+    `log_position` holds the replica's initial Raft indexes, or None if there was no log to apply.
+    `trouble` is the error that prevented required entries from being applied. Entries up to index
+    `agreed` are known to match those in a Region merge command. `through` is the timestamp up to
+    which the unapplied entries contain no writes.
     """
 
     replica: Replica
@@ -79,7 +79,7 @@ class _AbsentError(CorruptionError):
 
 
 class Applier:
-    """An applier of the Raft logs of all Regions of a store."""
+    """Applies the Raft logs of all Regions of a store to its KV store."""
 
     def __init__(
         self,
@@ -159,7 +159,11 @@ class Applier:
 
     @staticmethod
     def _run_steps(steps: _Steps) -> None:
-        """Run `steps` and the work that it yields, iteratively, as merges may nest to any depth."""
+        """Run a generator that applies one Region's Raft log, and any generators that it yields.
+
+        A yielded generator handles a merge's source Region and must finish first. A stack replaces
+        recursion, because merges can nest to any depth.
+        """
         stack = [steps]
         while stack:
             needed = next(stack[-1], None)
@@ -169,7 +173,7 @@ class Applier:
                 stack.append(needed)
 
     def _start_region(self, replica: Replica) -> _Steps:
-        """Find a Region's log position, and return the steps that apply its log."""
+        """Read a replica's Raft indexes, and return a generator that applies its Raft log."""
         progress = self._progress[replica.region.id] = ApplyProgress(replica)
         try:
             replica.check_own_peer()
@@ -181,7 +185,11 @@ class Applier:
         return self._continue_apply(progress)
 
     def _continue_apply(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
-        """Apply a Region's log as far as the current pass allows, or as far as `merge` requires."""
+        """Apply a Region's Raft log entries up to the limit of the current pass.
+
+        If `merge` is passed, the Region is a merge source, and is applied up to the merge's commit
+        index instead.
+        """
         if progress.trouble is not None or progress.log_position is None:
             return
         region_id = progress.replica.region.id
@@ -199,7 +207,10 @@ class Applier:
     def _apply_up_to(
         self, progress: ApplyProgress, log_position: LogPosition, limit: int | None
     ) -> _Steps:
-        """Apply entries up to index `limit`, or as far as the current pass allows if it is None."""
+        """Apply a Region's Raft log entries up to index `limit`.
+
+        If `limit` is None, use the limit of the current pass.
+        """
         replica = progress.replica
         end = self._how_far(replica, log_position) if limit is None else limit
         while replica.applied < end and replica.takes_entries:
@@ -214,13 +225,19 @@ class Applier:
                 end = self._how_far(replica, log_position)
 
     def _apply_entry(self, progress: ApplyProgress, entry: eraftpb_pb2.Entry) -> _Merge | None:
-        """Apply an entry and return None; for a CommitMerge, return its request without applying
-        it.
+        """Apply one Raft log entry to a replica, unless the entry is a CommitMerge command.
+
+        Return the CommitMerge request, which the caller must apply, or None for any other entry.
         """
         replica = progress.replica
         if entry.index != replica.applied + 1:
             raise _entry_error(
-                replica, entry, f"the entry with index {replica.applied + 1} was expected here"
+                replica,
+                entry,
+                (
+                    "the Raft log is out of order: the entry with index "
+                    f"{replica.applied + 1} was expected here"
+                ),
             )
         try:
             command = parse_command(entry)
@@ -271,7 +288,10 @@ class Applier:
             raise _entry_error(
                 replica,
                 entry,
-                f"the command merges Region {source_id}, which waits for this Region in turn",
+                (
+                    f"the command merges Region {source_id}, which waits for this Region in turn, "
+                    "so neither merge can finish"
+                ),
             )
         if source_id not in self._progress:
             found = self._replicas.load(source_id)
@@ -333,8 +353,9 @@ class Applier:
     def _check_agreed(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> None:
-        """Raise CorruptionError if an already applied entry differs from the
-        one a merge carries.
+        """Check that the Raft entries applied to a merge source match those in the merge command.
+
+        Raise CorruptionError if an entry has a different term.
         """
         replica = progress.replica
         known = max(log_position.commit, log_position.applied, progress.agreed)

@@ -48,7 +48,10 @@ _COPY_BYTES = 64 << 20
 
 
 class PinLog(Struct, frozen=True):
-    """A request to snapshot the Raft log (see `pin_raft_log`); `at_rest` is for encrypted files."""
+    """A request to the Raft log subprocess to snapshot the store's Raft log files.
+
+    `at_rest` locates the encryption keys if the store is encrypted at rest.
+    """
 
     place: EnginePlace | RocksPlace
     folder: Path
@@ -58,11 +61,12 @@ class PinLog(Struct, frozen=True):
 
 
 class ReadLog(Struct, frozen=True):
-    """A request to read the Raft log for the store snapshot in `folder` of the store in `source`.
+    """A request to the Raft log subprocess to open the store snapshot and read the Raft log.
 
-    `imports` is the store's directory of SST files to ingest. `tells` requests the store's identity
-    and Region statuses. With `salvages`, the identity record may be lost; `store_id`, if specified,
-    is used instead.
+    `folder` holds the snapshot, and `source` is the store's own directory. `imports` is the store's
+    directory of SST files to ingest. If `tells` is set, the subprocess replies with the store's
+    identity and Region statuses. If `salvages` is set, a lost identity record is rebuilt, using
+    `store_id` if specified.
     """
 
     folder: Path
@@ -74,10 +78,11 @@ class ReadLog(Struct, frozen=True):
 
 
 class ApplyLog(Struct, frozen=True):
-    """A request to apply the Raft log: to its end for Regions in `decided`, otherwise by `mode`.
+    """A request to the Raft log subprocess to apply log entries to the store snapshot.
 
-    `decided` maps a Region ID to the conf_ver of the voters that the decision is based on. It no
-    longer holds once an entry increases conf_ver.
+    Regions in `decided` are applied to the end of their logs, and `mode` sets the limit for all
+    others. `decided` maps a Region ID to the conf_ver at which its replica was selected. The
+    selection expires once a log entry increases conf_ver.
     """
 
     mode: RaftLogMode
@@ -150,13 +155,15 @@ def pin_raft_log(
     point_in_time: bool = False,
     open_file: OpenFile = PlainFile,
 ) -> PinnedRaftLog:
-    """Snapshot the Raft log at `place`; call this after snapshotting the KV store, so no write is
-    missed.
+    """Take a snapshot of the Raft log at `place`, and return it for later reading.
 
-    `folder` is a private directory for temporary files, and `is_live` says whether a process has
-    the store open. `point_in_time` keeps the data before corruption at the end of the log, as TiKV
-    does. `open_file` opens Raft Engine's files. Raise SourceError for unreadable files,
-    CorruptionError for missing or corrupt ones, and StorageError if `folder` runs out of space.
+    Call this after snapshotting the KV store, so that no write is missed. `folder` is a private
+    directory for temporary files, and `is_live` says whether a process has the store open.
+    `point_in_time` keeps the data before corruption at the end of the log, as TiKV does.
+    `open_file` opens Raft Engine's files.
+
+    Raise SourceError for unreadable files, CorruptionError for missing or corrupt files, and
+    StorageError if `folder` runs out of space.
     """
     if isinstance(place, EnginePlace):
         return PinnedRaftEngine(
@@ -197,7 +204,7 @@ class _OpenLog:
         return Replicas(self.kv, self.ident.store_id)
 
     def survey(self) -> Iterator[ApplyProgress]:
-        """Yield each Region's current state and log position, without applying anything."""
+        """Yield each Region's current state and Raft indexes, without applying any log entries."""
         seen: set[int] = set()
         for replica in self._replicas().at_first():
             seen.add(replica.region.id)
@@ -227,8 +234,9 @@ class _OpenLog:
 
 
 def _with_decided_regions(usual: ApplyLimit, decided: Mapping[int, int]) -> ApplyLimit:
-    """Wrap the limit `usual` so that the logs of the Regions in `decided` are
-    applied to the end.
+    """Return a function that gives the Raft index up to which a replica's log is applied.
+
+    The function returns the last index for Regions in `decided`, and calls `usual` for all others.
     """
 
     def how_far(replica: Replica, log_position: LogPosition) -> int:

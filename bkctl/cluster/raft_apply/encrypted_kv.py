@@ -32,8 +32,9 @@ _SEQUENCE_SIZE, _COUNT_SIZE = 8, 4
 
 
 class EncryptedKv:
-    """The KvStore for an encrypted store snapshot; `finish` reports the added
-    files to its owner.
+    """A KvStore that reads and writes the snapshot of a store that is encrypted at rest.
+
+    `finish` reports the newly written files to the process that owns the snapshot.
     """
 
     def __init__(self, db_dir: Path, source: Path, open_file: Callable[[Path], FileReader]) -> None:
@@ -161,8 +162,9 @@ class EncryptedKv:
 def _overlaid(
     below: Iterator[tuple[bytes, bytes]], over: list[tuple[bytes, bytes | None]]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Merge the sorted changes `over`, in which None is a deletion, into the
-    sorted pairs `below`.
+    """Yield the stored key-value pairs `below` with the buffered writes `over` applied to them.
+
+    Both inputs are sorted by key. A value of None in `over` deletes the key.
     """
     place = 0
     for key, value in below:

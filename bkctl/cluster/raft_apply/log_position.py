@@ -36,9 +36,10 @@ def initial_apply_state() -> raft_serverpb_pb2.RaftApplyState:
 
 
 def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
-    """Return a replica's log position, from its apply state and its Raft log.
+    """Return a replica's applied, commit and last Raft index, with the related terms.
 
-    Raise CorruptionError, in TiKV's words, if the two are inconsistent, which means lost writes.
+    They are read from the replica's apply state and its Raft log. Raise CorruptionError if the two
+    are inconsistent, which means that writes were lost.
     """
     region_id = replica.region.id
     apply_state = replica.apply_state
@@ -46,7 +47,8 @@ def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
     if raft_state is None:
         if max(apply_state.applied_index, apply_state.commit_index) > RAFT_INIT_LOG_INDEX:
             raise _inconsistency_error(
-                region_id, f"raft state doesn't exist, at apply index {replica.applied}"
+                region_id,
+                f"the Region's raft state doesn't exist, at apply index {replica.applied}",
             )
         initial = RAFT_INIT_LOG_INDEX
         return LogPosition(replica.applied, initial, initial, initial, initial)
@@ -65,10 +67,14 @@ def find_log_position(replica: Replica, log: RaftLog) -> LogPosition:
         raise _inconsistency_error(region_id, "term of raft state < commit term of apply state")
     last_term = _term_at(log, region_id, last_index, apply_state)
     if last_term is None:
-        raise _inconsistency_error(region_id, f"entry at {last_index} doesn't exist")
+        raise _inconsistency_error(
+            region_id, f"the last Raft log entry at {last_index} doesn't exist"
+        )
     applied = replica.applied
     if applied <= last_index and _term_at(log, region_id, applied, apply_state) is None:
-        raise _inconsistency_error(region_id, f"entry at apply index {applied} doesn't exist")
+        raise _inconsistency_error(
+            region_id, f"the Raft log entry at apply index {applied} doesn't exist"
+        )
     return LogPosition(applied, commit, last_index, last_term, hard_state.term)
 
 

@@ -28,10 +28,11 @@ if TYPE_CHECKING:
 
 
 class RaftReplayer(Replayer):
-    """A replayer that applies the Raft log as well as the WAL, and sets `replica_statuses`.
+    """Replays a store's WAL and Raft log into its snapshot, and records each replica's status.
 
-    `place` is the Raft log's location, or None if there is no Raft log or it is ignored. With
-    `is_led`, the caller drives the replay: `read`, then `apply` any number of times, then `finish`.
+    `place` is the Raft log's location, or None if the Raft log is absent or ignored. If `is_led` is
+    set, the caller controls the replay. It calls `read`, then `apply` any number of times, then
+    `finish`.
     """
 
     def __init__(
@@ -97,7 +98,11 @@ class RaftReplayer(Replayer):
         return ident, tuple(chain.from_iterable(batches))
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the Raft log and return each replica's status; see ApplyLog for `decided`."""
+        """Apply the Raft log to the store snapshot, and return each replica's status.
+
+        The Regions in `decided`, which maps Region ID to conf_ver, are applied to the end of their
+        logs.
+        """
         from bkctl.cluster.raft_apply.apply_process import ApplyLog
 
         batches = self._ask(ApplyLog(self._options.raft_log, decided or {}))

@@ -42,7 +42,10 @@ class RejectedError(Exception):
 
 
 class ContradictionError(Exception):
-    """A command that would crash TiKV in this state; the message continues "the command ..."."""
+    """Raised for a Raft command that contradicts the Region's state and would crash TiKV.
+
+    The message has no subject, because the caller puts "the command" before it.
+    """
 
 
 class Replica(Struct):
@@ -83,9 +86,7 @@ class Replica(Struct):
 
     @property
     def has_log(self) -> bool:
-        """Whether the replica has a valid Raft log; witnesses and replicas
-        awaiting data also do.
-        """
+        """Whether the replica has a valid Raft log, even if it is a witness or has no data yet."""
         return self.state != TOMBSTONE and self.peer is not None
 
     @property

@@ -40,10 +40,10 @@ class RocksKv:
     """A KvStore backed by RocksDB; call `finish` to persist the writes and close it."""
 
     def __init__(self, db_dir: Path, source: Path) -> None:
-        """Open the store snapshot and replay its WAL; `source` is the store's directory, for
-        messages.
+        """Open the store snapshot in `db_dir` with RocksDB, and replay its WAL.
 
-        Raise CorruptionError if RocksDB finds corruption, and StorageError if disk space runs out.
+        `source` is the store's own directory, which error messages name. Raise CorruptionError if
+        RocksDB finds corruption, and StorageError if disk space runs out.
         """
         self._db_dir, self._source = db_dir, source
         mark_blob_indexes(db_dir, source)

@@ -35,8 +35,9 @@ def apply_state_key(region_id: int) -> bytes:
 
 
 def was_applied(records: Iterable[tuple[bytes, bytes]]) -> bool:
-    """Return whether any Raft entry was ever applied, from the records in
-    [APPLY_START, APPLY_END).
+    """Return whether the store has ever applied a Raft log entry.
+
+    `records` are the store's RaftApplyState key-value pairs.
     """
     applied = [
         _parse_apply_state(int.from_bytes(key[2:10], "big"), value).applied_index

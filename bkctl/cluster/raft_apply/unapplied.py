@@ -35,9 +35,10 @@ _HARMLESS = frozenset(
 
 
 def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int | None:
-    """Return the TSO up to which a replica is complete without its entries `first` to `last`.
+    """Return the timestamp up to which the Raft entries `first` to `last` contain no writes.
 
-    Return None if these entries impose no limit, and 0 if the limit is unknown.
+    A replica that has not applied these entries is still complete up to that timestamp. Return None
+    if the entries contain no writes at all, and 0 if the timestamp cannot be determined.
     """
     if last - first >= _MAX_ENTRIES:
         return 0
@@ -49,7 +50,10 @@ def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int
 
 
 def _least_timestamp(entries: Iterable[eraftpb_pb2.Entry]) -> int | None:
-    """Return the lowest timestamp that the entries write or lock; 0 for a change without one."""
+    """Return the lowest timestamp of any write record or lock in the Raft entries.
+
+    Return 0 if an entry makes a change that has no timestamp, and None if there are no such writes.
+    """
     least: int | None = None
     for entry in islice(entries, _MAX_ENTRIES):
         command = parse_command(entry)
@@ -83,7 +87,7 @@ def _request_timestamp(request: raft_cmdpb_pb2.Request) -> int | None:
             length, pos = decode_zigzag(put.value, 1)  # the primary key, after the lock type
             if length < 0:
                 raise CorruptionError(
-                    "a lock record in the Raft log has a negative primary key length"
+                    "a lock record in the Raft log is corrupt: it has a negative primary key length"
                 )
             return decode_uvarint(put.value, pos + length)[0]
         return None  # a default CF value, which is only reachable through a write or lock record

@@ -73,7 +73,10 @@ _new: Callable[[tuple[int, int, int, int, bytes, bytes]], Item] = partial(tuple.
 
 
 class BatchHeader(NamedTuple):
-    """A batch's header; sizes in bytes, from the batch's start."""
+    """The header of a Raft Engine log batch.
+
+    `size` is the batch's size in bytes, and `items_at` is the offset of its items within the batch.
+    """
 
     size: int
     compression: int
@@ -81,8 +84,10 @@ class BatchHeader(NamedTuple):
 
 
 class BatchSpan(NamedTuple):
-    """The offsets of a Region's entries from index `first` on; entry i spans
-    `bounds[i : i + 2]`.
+    """The byte offsets of consecutive Raft entries of one Region in a Raft Engine log batch.
+
+    `first` is the first entry's Raft index. Entry `first + i` starts at `bounds[i]` and ends at
+    `bounds[i + 1]`.
     """
 
     first: int
@@ -92,7 +97,7 @@ class BatchSpan(NamedTuple):
 def read_header(data: bytes | memoryview) -> BatchHeader:
     """Parse a 16-byte log batch header; raise CorruptionError if it is invalid."""
     if len(data) < HEADER.size:
-        raise CorruptionError("the log batch header is truncated")
+        raise CorruptionError("the Raft log batch header is truncated")
     lead, items_at = HEADER.unpack_from(data)
     header = BatchHeader(lead >> 8, lead & 0xFF, items_at)
     stored = items_at - HEADER.size
@@ -101,12 +106,15 @@ def read_header(data: bytes | memoryview) -> BatchHeader:
         or not (stored == 0 or stored > CHECKSUM_SIZE)
         or header.size <= items_at + CHECKSUM_SIZE
     ):
-        raise CorruptionError("the log batch header is invalid")
+        raise CorruptionError("the Raft log batch header is invalid")
     return header
 
 
 def read_items(block: bytes) -> list[Item]:
-    """Parse a batch's items, without the trailing checksum; raise CorruptionError if invalid."""
+    """Parse the items (operations on Regions) of a Raft Engine log batch.
+
+    `block` excludes the trailing checksum. Raise CorruptionError if it is malformed.
+    """
     items: list[Item] = []
     try:
         count, pos = decode_uvarint(block, 0)
@@ -123,12 +131,12 @@ def read_items(block: bytes) -> list[Item]:
             elif kind == COMMAND_ITEM:
                 item, pos = _command(block, pos + 1, region_id)
             else:
-                raise CorruptionError(f"the log batch has an item of unknown type {kind}")
+                raise CorruptionError(f"the Raft log batch has an item of unknown type {kind}")
             items.append(item)
     except IndexError:
-        raise CorruptionError("the log batch's items are truncated") from None
+        raise CorruptionError("the Raft log batch's items are truncated") from None
     if pos != len(block):
-        raise CorruptionError("the log batch's items do not end where its header says")
+        raise CorruptionError("the Raft log batch's items do not end where its header says")
     return items
 
 
@@ -142,7 +150,7 @@ def _entries(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     if index >= 0x80:
         index, pos = _multibyte_varint(block, pos, index)
     if index + count > _MAX_INDEX:
-        raise CorruptionError("the log batch has an entry whose index is over 64 bits")
+        raise CorruptionError("the Raft log batch has an entry whose index is over 64 bits")
     start = pos
     for _ in range(count):
         while block[pos] >= 0x80:
@@ -162,7 +170,7 @@ def _value(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
         return _new((PUT, region_id, 0, 0, key, value)), pos
     if operation == _SECOND:
         return _new((DELETE, region_id, 0, 0, key, b"")), pos
-    raise CorruptionError(f"the log batch has an unknown operation type {operation}")
+    raise CorruptionError(f"the Raft log batch has an unknown operation type {operation}")
 
 
 def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
@@ -172,12 +180,13 @@ def _command(block: bytes, pos: int, region_id: int) -> tuple[Item, int]:
     if command == _SECOND:
         index, pos = decode_uvarint(block, pos)
         return _new((COMPACT, region_id, index, 0, b"", b"")), pos
-    raise CorruptionError(f"the log batch has an unknown command type {command}")
+    raise CorruptionError(f"the Raft log batch has an unknown command type {command}")
 
 
 def _multibyte_varint(block: bytes, pos: int, low: int) -> tuple[int, int]:
-    """Decode the varint whose first byte, `low`, precedes `pos`; return it and
-    the next position.
+    """Finish decoding a varint of several bytes, and return its value and the position after it.
+
+    The caller has already read the first byte, `low`, and `pos` points to the second byte.
     """
     byte = block[pos]
     number = (low & 0x7F) | (byte & 0x7F) << 7
@@ -195,15 +204,15 @@ def _string(block: bytes, pos: int) -> tuple[bytes, int]:
         size, pos = _multibyte_varint(block, pos, size)
     end = pos + size
     if end > len(block):
-        raise CorruptionError("the log batch's items are truncated")
+        raise CorruptionError("the Raft log batch's items are truncated")
     return block[pos:end], end
 
 
 def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[BatchSpan]:
-    """Return the offsets of a Region's entries in the uncompressed data; later spans take
-    precedence.
+    """Return the byte offsets of a Region's Raft entries in a log batch's uncompressed data.
 
-    Raise CorruptionError if an entry ends before its start or after `plain_size`.
+    If two of the returned spans hold the same Raft index, the later span is the valid one. Raise
+    CorruptionError if an entry ends before its start or after `plain_size`.
     """
     spans: list[BatchSpan] = []
     end = 0
@@ -246,15 +255,17 @@ def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
     size = int.from_bytes(entries[:_LZ4_SIZE], "little")
     if size > min(_MAX_PLAIN, _LZ4_RATIO * len(entries)):
         raise CorruptionError(
-            f"the log batch's LZ4 block declares {size} bytes, more than it can hold"
+            f"the Raft log batch's LZ4 block declares {size} bytes, more than it can hold"
         )
     try:
         plain: bytes = lz4.block.decompress(entries[_LZ4_SIZE:], uncompressed_size=size)
     except (lz4.block.LZ4BlockError, ValueError) as e:
-        raise CorruptionError(f"the log batch's LZ4 block cannot be decompressed: {e}") from None
+        raise CorruptionError(
+            f"the Raft log batch's LZ4 block cannot be decompressed: {e}"
+        ) from None
     if len(plain) != size:
         raise CorruptionError(
-            f"the log batch's LZ4 block declares {size} bytes and holds {len(plain)}"
+            f"the Raft log batch's LZ4 block declares {size} bytes and holds {len(plain)}"
         )
     return plain
 

@@ -29,10 +29,16 @@ _Tables = dict[int, RegionTable]
 
 
 class Replay:
-    """An accumulator of log batches: first those of the rewrite queue, then the append queue."""
+    """Rebuilds the index of a Raft Engine log by replaying its log batches in order.
+
+    The batches of the rewrite queue must be replayed before those of the append queue.
+    """
 
     def __init__(self, keep_from: Mapping[int, int], *, keeps_compacted: bool = True) -> None:
-        """Start with an empty log; `keep_from` maps Region IDs to RegionTable's `keep`."""
+        """Start the replay with an empty Raft log.
+
+        `keep_from` maps a Region ID to the first Raft index whose entry is needed.
+        """
         self._keep_from, self._keeps_compacted = keep_from, keeps_compacted
         self._rewritten: _Tables = {}
         self._appended: _Tables = {}
@@ -40,8 +46,9 @@ class Replay:
         self._groups: dict[int, list[tuple[list[Item], int]]] = {}
 
     def rewrite(self, items: list[Item], place: int) -> None:
-        """Replay a batch of the rewrite queue; raise CorruptionError for an
-        invalid group marker.
+        """Replay one log batch from Raft Engine's rewrite queue.
+
+        Raise CorruptionError if the batch has an invalid atomic group marker.
         """
         mark = next(filter(_is_mark, items), None)
         if mark is None:
@@ -60,7 +67,9 @@ class Replay:
                     for part, part_place in group:
                         self._apply(self._rewritten, part, part_place)
         else:
-            raise CorruptionError(f"an atomic group's marker has the invalid value {step}")
+            raise CorruptionError(
+                f"the Raft log is corrupt: an atomic group's marker has the invalid value {step}"
+            )
 
     def append(self, items: list[Item], place: int) -> None:
         """Replay a batch of the append queue; raise CorruptionError for a gap in the entries."""
@@ -86,8 +95,10 @@ class Replay:
     def _apply(
         self, tables: _Tables, items: list[Item], place: int, *, older: _Tables | None = None
     ) -> None:
-        """Apply a batch to `tables`; for the append queue, `older` are the
-        rewrite queue's tables.
+        """Apply the items of a log batch to the per-Region indexes in `tables`.
+
+        For a batch of the append queue, removals also apply to `older`, the indexes of the rewrite
+        queue.
         """
         for item in items:
             kind, region_id, log_index, entry_count, key, value = item

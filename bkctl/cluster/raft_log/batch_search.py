@@ -65,8 +65,9 @@ def find_batch(file: LogFile, start: int) -> int | None:
 
 
 def _has_plausible_items(file: LogFile, start: int, size: int) -> bool:
-    """Return whether the `size` bytes at `start` look like a batch's items, judging by the first
-    few.
+    """Return whether the `size` bytes at `start` look like the items of a Raft Engine log batch.
+
+    Only the first few items are inspected.
     """
     window = file.read_at(start, min(_WINDOW, size))
     base = last_end = 0
@@ -94,7 +95,10 @@ class _NoItemError(Exception):
 
 
 def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
-    """Return the position after the item at `pos`, and the end offset of the last entry so far."""
+    """Skip the log batch item at `pos`, and return the position after it.
+
+    The second result is `last_end`, updated to the end offset of the last Raft entry seen.
+    """
     _, pos = _varint(begin, pos)
     kind, what = begin[pos], begin[pos + 1]
     if kind == ENTRIES_ITEM:
@@ -121,8 +125,9 @@ def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
 
 
 def _varint(data: bytes, pos: int) -> tuple[int, int]:
-    """Decode like `decode_uvarint`, but raise _NoItemError for a malformed (not
-    truncated) varint.
+    """Decode the varint at `pos`, and return its value and the position after it.
+
+    Raise _NoItemError if the varint is malformed, and CorruptionError if it is truncated.
     """
     try:
         return decode_uvarint(data, pos)
@@ -133,9 +138,10 @@ def _varint(data: bytes, pos: int) -> tuple[int, int]:
 
 
 def checksum(file: LogFile, start: int, end: int) -> int:
-    """Return the CRC of [start, end) XORed with the checksum stored in its last four bytes.
+    """Compute the CRC-32 of a section of a Raft Engine file, XORed with its stored checksum.
 
-    For valid data, this is the signature. Memory use does not depend on the size.
+    The section is `[start, end)`, and its last four bytes are the stored checksum. For intact data,
+    the result is 0 or the file's signature, which Raft Engine XORs into item checksums.
     """
     crc = 0
     stored_at = end - CHECKSUM_SIZE

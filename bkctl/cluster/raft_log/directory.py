@@ -136,7 +136,10 @@ def _list(folders: Sequence[Path]) -> dict[FileId, Path]:
 
 
 def _without_leftovers(listed: dict[FileId, Path]) -> tuple[dict[FileId, Path], list[Path]]:
-    """Split files into the consecutive ones up to each queue's newest, and the leftovers."""
+    """Separate the Raft Engine files that are in use from leftover files kept for recycling.
+
+    A file is in use if no file number is missing between it and the newest file of its queue.
+    """
     kept: dict[FileId, Path] = {}
     ignored: list[Path] = []
     wanted: FileId | None = None

@@ -49,7 +49,7 @@ class RaftEngineLog(RaftLog):
     def __init__(
         self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
     ) -> None:
-        """Serve entries using the index `tables`, reading their batches through `blocks`."""
+        """Create a Raft log from the per-Region indexes `tables` and the batch reader `blocks`."""
         self.path, self.notes = path, tuple(notes)
         self._tables, self._blocks = tables, blocks
 
@@ -214,10 +214,14 @@ UNSIGNED = 0
 
 
 def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
-    """Copy the batches that `tables` refer to into one file, and point `tables` at the copy.
+    """Copy the Raft log batches that the Region indexes `tables` refer to into a temporary file.
 
-    The file is UNSIGNED, and is unlinked from `folder`, so it disappears when its reader closes.
-    Raise StorageError if it cannot be written, and CorruptionError if a batch is no longer valid.
+    The indexes are updated to point into the returned copy. Its checksums include no file
+    signature. The file is already unlinked from `folder`, so it disappears when its reader is
+    closed.
+
+    Raise StorageError if the file cannot be written, and CorruptionError if a batch is no longer
+    valid.
     """
     none = np.zeros(0, np.uint64)
     old = np.unique(np.concatenate([none, *(np.array(table.places) for table in tables)]))
@@ -254,8 +258,9 @@ class Block:
         self.size = len(plain) + _ITEM_BYTES * len(items) + sum(len(i.value) for i in items) * 8
 
     def entry(self, region_id: int, index: int) -> bytes | None:
-        """Return an entry's bytes, or None if it is not here; raise CorruptionError for bad
-        offsets.
+        """Return the bytes of a Region's Raft entry, or None if this log batch does not hold it.
+
+        Raise CorruptionError if the batch's entry offsets are invalid.
         """
         spans = self._spans.get(region_id)
         if spans is None:
@@ -269,14 +274,14 @@ class Block:
 
 
 class BatchBlocks:
-    """A caching reader of the log batches in a list of files, addressed by
-    place (`region_index`).
+    """Reads and caches the log batches of a list of Raft Engine files.
+
+    A batch is addressed by its `place`, an integer that packs its file's list index and its byte
+    offset.
     """
 
     def __init__(self, files: Sequence[tuple[LogFile, int]]) -> None:
-        """Read from `files`, pairs of a file and its signature; a place holds an index into this
-        list.
-        """
+        """Prepare to read from `files`, which pairs each log file with its checksum signature."""
         self._files = files
         self._cache: OrderedDict[int, Block] = OrderedDict()
         self._cached = 0
@@ -287,7 +292,7 @@ class BatchBlocks:
         return f"{self._files[slot][0].path}: the log batch at offset {offset}"
 
     def signature(self, place: int) -> int:
-        """Return the value that the items' checksum of the batch at `place` is XORed with."""
+        """Return the checksum signature of the Raft Engine file that holds the batch at `place`."""
         return self._files[split_place(place)[0]][1]
 
     def block(self, place: int) -> Block:
@@ -309,13 +314,16 @@ class BatchBlocks:
         return block
 
     def stored(self, place: int) -> tuple[bytes, BatchHeader]:
-        """Return the stored bytes and header of the batch at `place`, or raise CorruptionError."""
+        """Read and verify one Raft Engine log batch, and return its stored bytes and parsed header.
+
+        Raise CorruptionError if the batch is corrupt.
+        """
         slot, offset = split_place(place)
         file, signature = self._files[slot]
         try:
             header = read_header(file.read_at(offset, HEADER.size))
             if header.size > file.size - offset:
-                raise CorruptionError("the log batch is truncated")
+                raise CorruptionError("the Raft log batch is truncated")
             data = file.read_at(offset, header.size)
             check_sums(memoryview(data), header, signature)
         except CorruptionError as e:

@@ -50,10 +50,10 @@ class FoundBatch(NamedTuple):
 
 
 class Walk:
-    """An iterator over the log batches of one file.
+    """An iterator over the log batches of one Raft Engine file.
 
-    `signature` is set when the iteration starts. If the file does not end cleanly, `torn_at` is set
-    to the offset of the torn tail.
+    The iteration sets `signature`, the value that the file's item checksums are XORed with. If the
+    file ends in an incomplete write, it also sets `torn_at` to the offset of that write.
     """
 
     def __init__(
@@ -101,8 +101,9 @@ class Walk:
                 pos += size
 
     def written_until(self) -> int:
-        """Return the offset at which the chain of batch headers ends, which bounds the written
-        data.
+        """Return the offset at which the written data in the Raft Engine file ends.
+
+        Only the batch headers are read to find it.
         """
         format_ = self._read_format()
         if format_ is None:
@@ -137,7 +138,7 @@ class Walk:
         header = read_header(self._bytes(pos, HEADER.size))
         size = header.size
         if pos + size > self._file.size:
-            raise CorruptionError("the log batch is truncated")
+            raise CorruptionError("the Raft log batch is truncated")
         if size > _WINDOW:
             return size, self._large_batch(pos, header)
         stored = self._bytes(pos, size)
@@ -167,16 +168,20 @@ class Walk:
         return memoryview(self._window)[start : start + size]
 
     def _skip_padding(self, pos: int) -> int | None:
-        """Return the next aligned offset if only zero padding precedes it, otherwise None."""
+        """Skip the zero padding at `pos`, and return the next aligned offset in the log file.
+
+        Return None if there is no padding at `pos`.
+        """
         if self._alignment == 0 or pos % self._alignment == 0:
             return None
         next_pos = pos + self._alignment - pos % self._alignment
         return next_pos if next_pos <= self._file.size and self._is_zero(pos, next_pos) else None
 
     def _is_end(self, pos: int, error: CorruptionError) -> bool:
-        """Return whether an unreadable batch is the end of the log, or False if it is readable now.
+        """Decide whether the unreadable log batch at `pos` marks the end of the Raft log.
 
-        Raise CorruptionError if it is corrupt.
+        Return False if a running store has since finished writing the batch. Raise CorruptionError
+        if the batch is corrupt.
         """
         if not self._is_newest or (
             isinstance(error, _MalformedBatchError) and not self._point_in_time
@@ -225,5 +230,5 @@ def _items(block: bytes) -> list[Item]:
         return read_items(block)
     except CorruptionError as e:
         raise _MalformedBatchError(
-            f"a log batch has valid checksums but cannot be parsed: {e}"
+            f"a Raft log batch has valid checksums but cannot be parsed: {e}"
         ) from None

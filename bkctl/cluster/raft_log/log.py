@@ -58,8 +58,9 @@ class RaftLog(ABC):
 
     @abstractmethod
     def _stored(self, region_id: int) -> tuple[int, int] | None:
-        """Return the first and last stored index of a Region, including superseded entries, or
-        None.
+        """Return the first and last Raft index that the log stores for a Region, or None if empty.
+
+        The range includes entries that were superseded but are still on disk.
         """
 
     @abstractmethod
@@ -143,13 +144,14 @@ def parse_state(value: bytes, region_id: int, path: Path) -> raft_serverpb_pb2.R
 
 
 def parse_entry(data: bytes, region_id: int, index: int, where: str) -> eraftpb_pb2.Entry:
-    """Parse the entry expected at `index`; raise CorruptionError, starting with `where`, if
-    invalid.
+    """Parse a stored Raft log entry, and check that it has the expected `index`.
+
+    Raise CorruptionError if it is invalid. The error message starts with the location `where`.
     """
     try:
         entry = parse(eraftpb_pb2.Entry, data)
         if entry.index != index:
-            raise CorruptionError(f"the stored entry has index {entry.index}")
+            raise CorruptionError(f"the stored entry has index {entry.index} instead of {index}")
     except CorruptionError as e:
         raise CorruptionError(
             f"{where}: entry {index} of Region {region_id} is corrupt: {e}"

@@ -56,7 +56,11 @@ class FileFormat(Struct, frozen=True):
     start: int
 
     def signature(self, number: int) -> int:
-        """Return the value that item checksums are XORed with in the file with this number."""
+        """Return the signature of the Raft Engine file with this sequence number.
+
+        Raft Engine XORs the signature into item checksums, to invalidate stale data in recycled
+        files.
+        """
         return number & _SIGNATURE_MASK if self.version > 1 else 0
 
 
@@ -132,7 +136,10 @@ def parse_name(name: str) -> FileId | None:
 
 
 def read_format(data: bytes) -> FileFormat:
-    """Parse the header in a file's first MAX_HEADER_SIZE bytes, or raise CorruptionError."""
+    """Parse the header of a Raft Engine file from the file's first MAX_HEADER_SIZE bytes.
+
+    Raise CorruptionError if the header is invalid.
+    """
     if not data.startswith(MAGIC):
         raise CorruptionError("the file does not start with a Raft Engine header")
     version = int.from_bytes(data[len(MAGIC) : len(MAGIC) + _NUMBER_SIZE], "big")

@@ -27,17 +27,24 @@ class HoleError(Exception):
 
 
 def pack_place(slot: int, offset: int) -> int:
-    """Pack a file's index in the file list and a batch's offset into one integer, its "place"."""
+    """Pack the location of a Raft Engine log batch into one integer, called its "place".
+
+    `slot` is the file's index in the list of log files, and `offset` is the batch's byte offset.
+    """
     return slot << _OFFSET_BITS | offset
 
 
 def split_place(place: int) -> tuple[int, int]:
-    """Unpack a batch's place into (file index, offset)."""
+    """Unpack the integer location of a log batch into its file index and byte offset."""
     return place >> _OFFSET_BITS, place & _OFFSET_MASK
 
 
 class RegionTable:
-    """The index of a Region's entries in `[first, end)`, and its key-value records."""
+    """An index of one Region's data in a Raft Engine log.
+
+    It records which log batches hold the Raft entries `[first, end)`. It also holds the Region's
+    key-value records, such as its Raft state.
+    """
 
     __slots__ = (
         "_compacted",
@@ -56,11 +63,11 @@ class RegionTable:
     def __init__(
         self, region_id: int, keep: int | None = None, *, keeps_compacted: bool = True
     ) -> None:
-        """Create an empty index for a Region.
+        """Create an empty index of a Region's Raft log entries.
 
-        Only entries from index `keep` on, and those of the last run, are kept; with
-        `keeps_compacted`, even if they are compacted. If `keep` is None, all uncompacted entries
-        are kept.
+        `keep` is the first Raft index that is needed. Earlier entries are dropped, unless they are
+        in the newest log batch. With `keeps_compacted`, needed entries are kept even after log
+        compaction. If `keep` is None, all uncompacted entries are kept.
         """
         self._region_id = region_id
         self._keep, self._keeps_compacted = keep, keeps_compacted
@@ -72,7 +79,7 @@ class RegionTable:
         self.starts, self.places = array("Q"), array("Q")
 
     def trim(self) -> None:
-        """Remove the dropped runs from `starts` and `places`."""
+        """Free the slots in `starts` and `places` that belong to dropped Raft entries."""
         del self.starts[: self._gone], self.places[: self._gone]
         self._gone = 0
 
@@ -81,10 +88,10 @@ class RegionTable:
         return self.first == self.end and self.raft_state is None and not self._values
 
     def append(self, first: int, count: int, place: int, *, hole_ok: bool) -> None:
-        """Record that the batch at `place` holds entries `[first, first + count)`.
+        """Record that the log batch at `place` holds the Raft entries `[first, first + count)`.
 
-        They replace existing entries from `first` on. If they leave a gap, drop all earlier entries
-        with `hole_ok`, and raise HoleError without it.
+        The new entries replace existing entries from index `first` on. If they leave a gap, raise
+        HoleError, or drop all earlier entries if `hole_ok` is set.
         """
         places, keep = self.places, self._keep
         if keep is not None and first + count <= keep and first == self.end and len(places) == 1:
@@ -100,7 +107,10 @@ class RegionTable:
         self._drop_unneeded()
 
     def compact(self, index: int, *, all_of_them: bool = False) -> None:
-        """Drop the entries below `index`, except those to keep, unless `all_of_them` is set."""
+        """Apply a Raft log compaction by dropping the entries below `index`.
+
+        Entries that this index was created to keep are dropped only if `all_of_them` is set.
+        """
         if self.first == self.end:
             return
         self._compacted = max(self._compacted, index)
@@ -111,7 +121,7 @@ class RegionTable:
         self._drop(index)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Set a value."""
+        """Set one of the Region's key-value records."""
         if key == RAFT_STATE_KEY:
             self.raft_state = value
         elif self._values is None:
@@ -120,7 +130,7 @@ class RegionTable:
             self._values[key] = value
 
     def delete(self, key: bytes) -> None:
-        """Delete a value if it exists."""
+        """Delete one of the Region's key-value records, if it exists."""
         if key == RAFT_STATE_KEY:
             self.raft_state = None
         elif self._values is not None:
@@ -148,7 +158,10 @@ class RegionTable:
             self.put(key, value)
 
     def runs(self, low: int, high: int) -> Iterator[tuple[int, int, int]]:
-        """Yield (first index, exclusive end index, place) for the runs that cover `[low, high)`."""
+        """Yield the log batches that hold the Region's Raft entries `[low, high)`.
+
+        Each result is a tuple of the first index, the exclusive end index and the batch's location.
+        """
         run = bisect_right(self.starts, low, self._gone) - 1
         while low < high:
             run_end = self.starts[run + 1] if run + 1 < len(self.starts) else self.end
@@ -156,7 +169,11 @@ class RegionTable:
             low, run = run_end, run + 1
 
     def _make_room(self, first: int, hole_ok: bool) -> None:
-        """Drop the entries that new entries starting at `first` replace or do not connect to."""
+        """Prepare to append Raft entries from index `first` on, by dropping conflicting entries.
+
+        These are the entries that will be replaced, or all entries if the new ones would leave a
+        gap.
+        """
         if first == self.end != self.first:
             return
         if self.first == self.end or first < self.first:

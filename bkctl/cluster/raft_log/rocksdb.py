@@ -50,7 +50,8 @@ class RocksRaftLog(RaftLog):
             key = records[0][0]
             if len(key) not in (_PREFIX_SIZE, _KEY_SIZE):
                 raise CorruptionError(
-                    f"{self.path}: the Raft log has a malformed key {key.hex().upper()}"
+                    f"{self.path}: the Raft log has a malformed key {key.hex().upper()}, so it is "
+                    "corrupt"
                 )
             region_id = int.from_bytes(key[len(_PREFIX) : len(_PREFIX) + _ID_SIZE], "big")
             found.append(region_id)
@@ -98,7 +99,7 @@ class PinnedRaftRocks:
     def __init__(
         self, layout: StoreLayout, work_dir: Path | None = None, *, point_in_time: bool = False
     ) -> None:
-        """Snapshot the database like a KV store; see `StoreSnapshot` for the errors."""
+        """Take a snapshot of the RocksDB that holds the Raft log, using `StoreSnapshot`."""
         self._view = StoreSnapshot(layout, work_dir, point_in_time=point_in_time)
         self._database: Database | None = None
 
@@ -116,8 +117,9 @@ class PinnedRaftRocks:
         self._view.close()
 
     def read(self, keep_from: Mapping[int, int]) -> RocksRaftLog:
-        """Replay the WAL and open the log; compacted entries are unavailable
-        despite `keep_from`.
+        """Replay the RocksDB's WAL, and return the open Raft log.
+
+        `keep_from` is ignored, because RocksDB has already deleted the compacted entries.
         """
         if self._view.has_wal:
             with self._view.replaying() as folder:
@@ -136,5 +138,7 @@ def _entry_key(region_id: int, index: int) -> bytes:
 
 def _index(key: bytes, path: Path) -> int:
     if len(key) != _KEY_SIZE:
-        raise CorruptionError(f"{path}: the Raft log has a malformed key {key.hex().upper()}")
+        raise CorruptionError(
+            f"{path}: the Raft log has a malformed key {key.hex().upper()}, so it is corrupt"
+        )
     return int.from_bytes(key[_PREFIX_SIZE:], "big")

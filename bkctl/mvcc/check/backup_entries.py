@@ -57,7 +57,9 @@ class References:
         self._digest.update(b"".join(default_keys))
 
     def agree(self, other: References) -> bool:
-        """Return whether both have seen the same keys in the same order."""
+        """Return whether this object and `other` received the same default CF keys in the same
+        order.
+        """
         return (self.count, self._digest.digest()) == (other.count, other._digest.digest())
 
 
@@ -72,12 +74,19 @@ class EntryChecker(Protocol):
     references: References
 
     def check(self, keys: Sequence[bytes], values: Sequence[bytes]) -> list[EntryProblem]:
-        """Check a batch, count its valid records, and return the problems of the others."""
+        """Validate a batch of backup file records, and return a problem for each invalid record.
+
+        The valid records are added to `accounting`.
+        """
         ...
 
 
 class _Checker(ABC):
-    """The base class that bisects a failed batch; subclasses check an entire batch at once."""
+    """The base class for validating the records of a backup file in batches.
+
+    Subclasses check an entire batch at once. If the check fails, this class bisects the batch to
+    find the invalid records.
+    """
 
     def __init__(self, bounds: EntryBounds) -> None:
         self._bounds = bounds
@@ -126,8 +135,9 @@ class _Checker(ABC):
     def _check_batch(
         self, keys: Sequence[bytes], values: Sequence[bytes], counted: Accounting
     ) -> Sequence[bytes]:
-        """Count a batch and return its default CF keys; raise CorruptionError if any record is
-        invalid.
+        """Validate a batch of records, add it to `counted`, and return its default CF keys.
+
+        Raise CorruptionError if any record is invalid.
         """
 
 

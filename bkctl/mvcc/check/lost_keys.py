@@ -17,11 +17,10 @@ _GROUP, _MARKER = 8, 0xFF
 
 
 def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Interval | None:
-    """Return a raw key range that covers all keys with records in the stored range `[lower,
-    upper)`.
+    """Convert the range of stored keys `[lower, upper)` to a range of raw user keys that covers it.
 
-    It may include more keys. An empty end means unbounded. Return None if the stored range has no
-    user data.
+    The result may include additional keys, and an empty end key means unbounded. Return None if the
+    stored range has no user data.
     """
     if upper <= DATA_PREFIX or lower >= DATA_END:
         return None
@@ -33,23 +32,22 @@ def raw_keys_between(lower: bytes, upper: bytes, *, has_plain_keys: bool) -> Int
 
 
 def _raw_lower_bound(encoded: bytes) -> bytes:
-    """Return a lower bound for the raw keys with records at or after an encoded key prefix."""
+    """Convert a prefix of a memcomparable key to an inclusive lower bound on raw user keys."""
     full_groups, rest = _groups(encoded)
     # Trailing zeros may be the padding of a shorter key.
     return full_groups + rest.rstrip(b"\0")
 
 
 def _raw_upper_bound(encoded: bytes) -> bytes:
-    """Return an exclusive upper bound for the raw keys with records before an
-    encoded key prefix.
-    """
+    """Convert a prefix of a memcomparable key to an exclusive upper bound on raw user keys."""
     full_groups, rest = _groups(encoded)
     return full_groups + rest + b"\0"
 
 
 def _groups(encoded: bytes) -> tuple[bytes, bytes]:
-    """Split an encoded prefix into the bytes of its non-final groups and those
-    of its last group.
+    """Strip the marker bytes from a prefix of a memcomparable key.
+
+    Return the joined bytes of all 8-byte groups before the last, and the bytes of the last group.
     """
     full_groups = b""
     while len(encoded) > _GROUP and encoded[_GROUP] == _MARKER:

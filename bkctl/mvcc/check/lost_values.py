@@ -58,10 +58,10 @@ class LostValues(Struct, frozen=True):
 
 
 def find_lost_values(request: LostValues) -> Iterator[list[Interval]]:
-    """Yield batches of raw key intervals with lost values; adjacent lost keys form one interval.
+    """Find the user keys whose values cannot be read, and yield them as batches of key intervals.
 
-    Keys whose own records are corrupt are included. Raise CorruptionError if there are too many of
-    those.
+    Adjacent lost keys form one interval. A key whose write records are corrupt also counts as lost.
+    Raise CorruptionError if too many keys have corrupt write records.
     """
     database = open_database(request.db_dir, request.source)
     try:
@@ -104,7 +104,10 @@ def _lost_intervals(statuses: _KeyStatuses) -> Iterator[Interval]:
 def _visible_keys(
     database: Database, lower: bytes, upper: bytes, request: LostValues
 ) -> _KeyStatuses:
-    """Yield the status of each visible key; a key whose visibility is unknown counts as lost."""
+    """Yield each user key that is visible in the snapshot, and whether its value is lost.
+
+    A key whose write records are corrupt counts as lost.
+    """
     left, rounds = [(lower, upper)], 0
     while left:
         lower, upper = left.pop()
@@ -172,7 +175,7 @@ def _data_key(raw_key: bytes) -> bytes:
 
 
 class _Values:
-    """A finder of default CF keys without a readable value; keys must be queried in order."""
+    """Checks which default CF keys have no readable value. Keys must be queried in order."""
 
     def __init__(self, database: Database, upper: bytes, gone: Sequence[Interval]) -> None:
         self._database, self._upper, self._gone = database, upper, gone

@@ -39,7 +39,7 @@ def raw_key_lengths(encoded_keys: ByteStrings) -> I64:
 
 
 class Accounting:
-    """Running totals of one file or one column family of it."""
+    """The running record count, byte count and CRC-64 checksum of a backup file's records."""
 
     __slots__ = ("crc64xor", "total_bytes", "total_kvs")
 
@@ -47,13 +47,13 @@ class Accounting:
         self.total_kvs = self.total_bytes = self.crc64xor = 0
 
     def merge(self, other: Accounting) -> None:
-        """Add the totals of `other` to these."""
+        """Add the record count, byte count and checksum of `other` to this object."""
         self.total_kvs += other.total_kvs
         self.total_bytes += other.total_bytes
         self.crc64xor ^= other.crc64xor
 
     def add_one(self, encoded_key: bytes, value: bytes) -> None:
-        """Count one record that has a memcomparable key."""
+        """Add one record with a memcomparable key to the record count, byte count and checksum."""
         raw_key = decode(encoded_key)
         self.total_kvs += 1
         self.total_bytes += len(raw_key) + len(value)
@@ -74,7 +74,7 @@ class Accounting:
             if (is_bad := _not_memcomparable(keys, rows)).any():
                 raise CorruptionError(
                     f"a key is not memcomparable near {keys[int(is_bad.argmax())].hex().upper()}: "
-                    "a group marker or the padding is corrupt"
+                    "its encoding (a group marker or the padding) is corrupt"
                 )
             words = rows.reshape(len(keys), -1, _GROUP)[:, :, :_WORD].view("<u8")[:, :, 0]
             self._add(words, raw_key_lengths(keys), own)
@@ -88,7 +88,7 @@ class Accounting:
 def _group_by_key_length(
     keys: ByteStrings, values: ByteStrings
 ) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-    """Yield the records in non-empty groups that are cheap to pad; see `_MAX_PADDED_BYTES`."""
+    """Split records into groups whose keys can be padded to equal length with little memory."""
     while keys.width is None and (longest := int(keys.lengths.max(initial=0))):
         if longest * len(keys) <= _MAX_PADDED_BYTES:
             break

@@ -18,10 +18,11 @@ BATCH_LIMIT = 1024
 
 
 class EntrySegment(Struct):
-    """The entries selected from one read, with their keys and write records as stored.
+    """The key versions selected for a backup from one read of the write CF.
 
-    `short_values` are the inlined values; a delete has an empty one. Entries marked in `is_long`
-    have their values in the default CF, under `default_keys`.
+    `keys` and `values` are the keys and write records as stored. `short_values` are the inlined
+    values, which are empty for deletes. Entries marked in `is_long` have their values in the
+    default CF, under `default_keys`.
     """
 
     keys: ByteStrings
@@ -46,7 +47,7 @@ class EntrySegment(Struct):
         )
 
     def compact(self) -> EntrySegment:
-        """Return a copy of the entries that does not keep the read's buffers in memory."""
+        """Return a compact copy of the entries, so that the larger read buffers can be freed."""
         return EntrySegment(
             self.keys.compact(),
             self.values.compact(),
@@ -56,12 +57,15 @@ class EntrySegment(Struct):
         )
 
     def plain_sizes(self) -> I64:
-        """Return each entry's contribution to `total_bytes`, excluding default CF values."""
+        """Return the size in bytes of each entry's raw user key plus its inlined value."""
         sizes: I64 = raw_key_lengths(self._encoded_keys()) + self.short_values.lengths
         return sizes
 
     def account(self, accounting: Accounting) -> None:
-        """Add the entries to `accounting`, except those whose value is in the default CF."""
+        """Add the entries to a backup file's record count, byte count and checksum.
+
+        Entries whose value is in the default CF are skipped.
+        """
         keys, values = self._encoded_keys(), self.short_values
         if len(self.default_keys):
             keys, values = keys.take(~self.is_long), values.take(~self.is_long)
@@ -72,8 +76,9 @@ class EntrySegment(Struct):
 
 
 class EntryBatch(Struct):
-    """A batch of entries in key order; their default CF values are fetched
-    separately, in chunks.
+    """A batch of key versions to write to a backup file, in key order.
+
+    The batch does not hold values from the default CF, which are fetched separately.
     """
 
     segments: list[EntrySegment] = field(default_factory=list)
@@ -96,5 +101,5 @@ class EntryBatch(Struct):
 
 
 def account_long(accounting: Accounting, default_keys: ByteStrings, values: ByteStrings) -> None:
-    """Add entries whose values are in the default CF to `accounting`."""
+    """Add default CF records to a backup file's record count, byte count and checksum."""
     accounting.add_entries(default_keys.trimmed(1, TS_SIZE), values)

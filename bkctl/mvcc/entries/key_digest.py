@@ -19,8 +19,9 @@ _PURPOSE = b"bkctl key sum"
 
 
 class KeySum:
-    """A running digest of a set of keys; with a secret, it cannot be computed
-    without that secret.
+    """An order-independent digest of a set of keys, which is built incrementally.
+
+    If a secret is passed, the digest is keyed with that secret.
     """
 
     def __init__(self, secret: bytes = b"") -> None:
@@ -51,7 +52,7 @@ class KeySum:
         return np.broadcast_to(state, len(keys))
 
     def add_numbers(self, numbers: U64) -> None:
-        """Add keys by the hashes that `numbers` returned; see `add`."""
+        """Add keys to the digest, given as the 64-bit hashes that the `numbers` method returned."""
         first, second, last = self._seeds[2:]
         for number, seed in enumerate((first, second)):
             mixed = numbers * seed
@@ -65,9 +66,10 @@ class KeySum:
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:
-    """Yield the keys as columns of eight-byte words, with shorter keys padded by zeros.
+    """Yield one array per 8-byte position in the keys, holding that word of every key.
 
-    A word of a known common prefix is yielded as a single value.
+    Shorter keys are padded with zeros. For a word in a prefix that all keys share, the array has a
+    single element.
     """
     rows = keys.padded()
     width, alike = rows.shape[1], 0

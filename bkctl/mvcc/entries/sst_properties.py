@@ -48,7 +48,9 @@ class RangePropertiesCollector:
         return {"tikv.range_index": bytes(self._index)}
 
     def _next_row(self, sizes: I64) -> int:
-        """Return the row of the current batch at which the next sample is due."""
+        """Return the index in the current batch of the next record to sample for
+        `tikv.range_index`.
+        """
         by_size = int(np.searchsorted(sizes, self._noted_size + _SIZE_STEP))
         return min(by_size, self._noted_records + _RECORDS_STEP - self._records - 1)
 

@@ -1,4 +1,6 @@
-"""Splits entries by table part (a table's rows, or one index), as br needs one part per file.
+"""Splits backup entries at table and index boundaries, because br requires separate files.
+
+A "table part" is either the rows of one table or the entries of one index:
 
     data key      z | t a a a a a a a FF | a _ r ...                         rows of table a
                   z | t a a a a a a a FF | a _ i b b b b b FF | b b b ...    its index b
@@ -30,8 +32,10 @@ _T, _UNDERSCORE, _R, _I = b"t_ri"
 
 
 def by_part(batch: EntryBatch) -> Iterator[tuple[TablePart | None, EntryBatch]]:
-    """Split a batch by table part and yield (part, entries) in order; part is
-    None for other keys.
+    """Split a batch of entries wherever the rows of a table or the entries of an index end.
+
+    Yield pairs of the table or index and its entries, in key order. The first element is None for
+    keys outside any table.
     """
     for segment in batch.segments:
         bounds = [0, *_part_boundaries(segment.keys), len(segment)]
@@ -42,14 +46,14 @@ def by_part(batch: EntryBatch) -> Iterator[tuple[TablePart | None, EntryBatch]]:
 
 
 def part_at(data_key: bytes) -> TablePart | None:
-    """Return the table part of a data key with a timestamp, or None if it belongs to none."""
+    """Return the table or index that a versioned data key belongs to, or None if there is none."""
     if not _TABLES <= data_key < _TABLES_END:
         return None
     return part_of(decode_data_key(data_key[:-TS_SIZE]))
 
 
 def _part_boundaries(keys: ByteStrings) -> list[int]:
-    """Return the indexes of the keys whose table part differs from that of the previous key."""
+    """Return the positions in the sorted `keys` at which another table or index starts."""
     first, last = keys[0], keys[len(keys) - 1]
     if last < _TABLES or first >= _TABLES_END:
         return []
@@ -62,7 +66,7 @@ def _part_boundaries(keys: ByteStrings) -> list[int]:
 
 
 def _part_prefixes(keys: ByteStrings) -> U8:
-    """Return, for each key, the prefix that identifies its table part, or zeros if it has none."""
+    """Return the prefix of each key that identifies its table or index, or zeros if it has none."""
     heads = np.zeros((len(keys), _INDEX_HEAD), np.uint8)
     long = np.flatnonzero(keys.lengths >= _RECORD_LENGTH)
     rows = gather(keys.data, keys.starts[long], _INDEX_HEAD)

@@ -42,7 +42,10 @@ def versioned_key(raw_key: bytes, ts: int) -> bytes:
 def split_versioned(data_key: bytes) -> tuple[bytes, int]:
     """Split a data key into (raw user key, timestamp); raise CorruptionError if it is malformed."""
     if len(data_key) < 1 + 9 + TS_SIZE or not data_key.startswith(DATA_PREFIX):
-        raise CorruptionError(f"key {data_key.hex().upper()} is not a versioned data key")
+        raise CorruptionError(
+            f"key {data_key.hex().upper()} is not a versioned data key (a z prefix, an "
+            "encoded user key and a timestamp)"
+        )
     return decode_data_key(data_key[:-TS_SIZE]), decode_ts(data_key[-TS_SIZE:])
 
 

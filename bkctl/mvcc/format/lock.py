@@ -99,7 +99,9 @@ def parse_lock(value: bytes) -> Lock:
 
 
 class _Fields:
-    """The optional lock fields that bkctl uses; the others are skipped."""
+    """A parser for the optional fields of a transaction lock record, which
+    keeps those bkctl uses.
+    """
 
     def __init__(self) -> None:
         self.short_value: bytes | None = None
@@ -108,7 +110,10 @@ class _Fields:
         self.secondaries: list[bytes] = []
 
     def read(self, value: bytes, flag: int, pos: int) -> int | None:
-        """Parse one field and return the next position, or None for a field of a newer TiKV."""
+        """Parse one optional field of a lock record, and return the position after it.
+
+        Return None if the field is unknown, as it may be if a newer TiKV wrote the lock.
+        """
         if flag == 0x76:  # v
             length = value[pos] if pos < len(value) else 0
             self.short_value = _bytes(value, pos + 1, length)

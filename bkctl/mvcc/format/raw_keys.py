@@ -38,7 +38,10 @@ def _decode_equal_width(encoded: ByteStrings) -> ByteStrings:
     count, width = rows.shape
     markers = rows[:, _GROUP - 1 :: _GROUP]
     if width % _GROUP or not width or (markers[:, :-1] != _FULL).any():
-        raise CorruptionError("cannot decode a stored key: the key is not memcomparable")
+        raise CorruptionError(
+            "cannot decode a stored key: the key is not memcomparable (TiKV's key encoding), "
+            "so it is corrupt"
+        )
     raw = np.delete(rows, np.s_[_GROUP - 1 :: _GROUP], axis=1)
     lengths = raw.shape[1] - _FULL + markers[:, -1].astype(np.int64)
     return ByteStrings(raw.ravel(), np.arange(count) * raw.shape[1], lengths)

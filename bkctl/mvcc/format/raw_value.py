@@ -19,8 +19,9 @@ class RawValue(Struct, frozen=True):
     is_deleted: bool = False
 
     def has_expired(self, by: int | None) -> bool:
-        """Return whether the value has expired by the Unix time `by` (None for
-        an API without TTL).
+        """Return whether the value has expired by the Unix time `by`.
+
+        Return False if `by` is None, which means that the API version has no TTL.
         """
         return by is not None and 0 < self.expiry <= by
 
@@ -37,7 +38,7 @@ def parse_raw_value(stored: bytes, api_version: int) -> RawValue:
     if start < 0 or flags > _HAS_EXPIRY | _IS_DELETED:
         raise CorruptionError(
             "a RawKV value does not end with the expiry or flags that API "
-            f"{API_NAMES[api_version]} requires"
+            f"{API_NAMES[api_version]} requires; it is corrupt, or uses a different API version"
         )
     expiry = int.from_bytes(stored[start:end], "big")
     return RawValue(stored[:start], expiry, bool(flags & _IS_DELETED))

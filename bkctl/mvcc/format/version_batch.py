@@ -27,9 +27,10 @@ _SLACK = 16
 
 
 class VersionKeys(Struct):
-    """The keys of a batch, with their commit timestamps and the first version of each user key.
+    """A batch of versioned MVCC keys with their decoded commit timestamps.
 
-    `is_new[i]` is false if key `i` is another version of the previous key.
+    `is_new[i]` is true if key `i` starts a new user key, and false if it is an older version of the
+    previous key.
     """
 
     strings: ByteStrings
@@ -38,10 +39,16 @@ class VersionKeys(Struct):
 
     @classmethod
     def read(cls, keys: ByteStrings, previous: bytes) -> VersionKeys:
-        """Parse sorted keys; `previous` is the key before the first, without its timestamp."""
+        """Decode the timestamps of sorted MVCC keys, and mark where each user key starts.
+
+        `previous` is the last key of the previous batch, without its timestamp.
+        """
         if int(keys.lengths.min()) < _MIN_KEY:
             shortest = keys[int(keys.lengths.argmin())]
-            raise CorruptionError(f"key {shortest.hex().upper()} is not a versioned key")
+            raise CorruptionError(
+                f"key {shortest.hex().upper()} is not a versioned key: it is too short to "
+                "hold a user key and a timestamp"
+            )
         is_new = keys.trimmed(0, TS_SIZE).differs_from_previous(previous)
         return cls(keys, decode_timestamps(keys), is_new)
 
@@ -92,13 +99,15 @@ class DamagedRecordError(CorruptionError):
             parse_write(values[row])
         except CorruptionError as e:
             return cls(row, str(e))
-        return cls(row, "a write record cannot be parsed")
+        return cls(row, "a write record cannot be parsed because it is corrupt")
 
 
 class WriteRecords(Struct):
-    """Parsed write records: the offsets of start_ts and the short value in `data`, and GC fences.
+    """A batch of parsed write CF records, stored as one array per field.
 
-    `short_lengths` is -1 for a record without a short value, and `fences` is 0 without a GC fence.
+    `varints` and `short_starts` are the offsets in `data` of each record's start_ts and short
+    value. `short_lengths` is -1 for a record without a short value. `fences` holds the GC fences,
+    with 0 for none.
     """
 
     data: U8
@@ -143,9 +152,9 @@ class WriteRecords(Struct):
         return records
 
     def _read_fields(self, rows: I64, pos: I64, ends: I64) -> Mask:
-        """Parse the optional fields of some records, one field of each per step.
+        """Parse the optional fields of the write records at `rows`.
 
-        Return a mask of the truncated records.
+        Return a mask of the records that are truncated.
         """
         is_bad = np.zeros(len(rows), np.bool_)
         active = np.flatnonzero(pos < ends)
@@ -165,8 +174,10 @@ class WriteRecords(Struct):
         return is_bad
 
     def _read_field(self, flag: int, rows: I64, at: I64, ends: I64) -> tuple[I64, Mask] | None:
-        """Parse one field; return (end positions, truncation mask), or None for
-        an unknown field.
+        """Parse one optional field, of type `flag`, in each of the write records at `rows`.
+
+        Return the fields' end positions and a mask of the truncated fields. Return None if the
+        field type is unknown.
         """
         if flag == 0x76:  # v
             lengths = self.data[at].astype(np.int64)

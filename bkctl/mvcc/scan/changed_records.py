@@ -38,14 +38,17 @@ Shown = Iterator[tuple[ByteStrings, ByteStrings]]
 
 
 class RecordSource(Protocol):
-    """A scan of all versions in a backup chain; see `ColumnScan.take`."""
+    """A scan that returns all key versions in a backup chain, in batches and in key order."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next batch of keys and records, or None at the end."""
 
 
 class Form(Struct, frozen=True):
-    """A record format: how to recognize puts, and how to build a delete for a timestamp."""
+    """The format-specific operations on MVCC records, for transactional or RawKV data.
+
+    `is_put` marks the records that are puts. `deletion` builds a delete record for a timestamp.
+    """
 
     is_put: Callable[[ByteStrings], Mask]
     deletion: Callable[[int], bytes]
@@ -63,7 +66,10 @@ class ChangedRecords:
     """A scan of the records that differ between a store and a backup chain."""
 
     def __init__(self, shown: Shown, chain: RecordSource, form: Form, shown_keys: KeySum) -> None:
-        """Prepare the comparison; the keys of all visible puts are added to `shown_keys`."""
+        """Prepare to compare the store's visible records, `shown`, with the backup chain's records.
+
+        The key of every visible put is added to the digest `shown_keys`.
+        """
         self._ours = _StoreSide(shown, form, shown_keys)
         self._theirs = _ChainSide(chain, form, shown_keys)
         self._form = form
@@ -133,10 +139,10 @@ class _Keys(Struct):
 
 
 def _unmatched_rows(ours: _Keys, theirs: _Keys) -> tuple[I64, I64]:
-    """Return, for each side, the rows of the keys that the other side is missing, and a few more.
+    """Return the indexes of the keys that are only in `ours`, and of those only in `theirs`.
 
-    Hashes only suggest matches. The matched keys are compared, and all rows are returned if any
-    differ.
+    The result may also include keys that are on both sides. Keys are matched by hash, and all
+    indexes are returned if a hash collision is detected.
     """
     count, other_count = len(ours.numbers), len(theirs.numbers)
     if count and other_count:

@@ -27,12 +27,16 @@ _ANY_TIME = 1
 
 
 class BaseMismatchError(BkctlError):
-    """The store's state at the backup chain's end differs from the chain, which must be read."""
+    """Raised if the store's data at the base backup's timestamp differs from the backup chain.
+
+    The caller must then read the chain and compare it with the store key by key.
+    """
 
 
 class ChangedScanner(EntryScanner):
-    """A scanner of the entries visible at `end_ts` that a backup chain ending at `since` is
-    missing.
+    """A scanner of the changes that an incremental backup must add to its backup chain.
+
+    It compares the store as of `end_ts` with the chain, which ends at the timestamp `since`.
     """
 
     def __init__(
@@ -45,9 +49,11 @@ class ChangedScanner(EntryScanner):
         chain: RecordSource | bytes,
         secret: bytes,
     ) -> None:
-        """Prepare the scan; `chain` is the chain's records, or its key digest (see `NewerRecords`).
+        """Prepare to scan the data key range `[lower, upper)` for changes.
 
-        All visible keys are added to `shown_keys` during the scan. `secret` keys the digests.
+        `chain` is either a scan of the backup chain's records or a digest of the chain's keys.
+        During the scan, all visible keys are added to the digest `shown_keys`. Both digests are
+        keyed with `secret`.
         """
         super().__init__(database, lower, upper, _ANY_TIME, end_ts)
         self._shown = EntryScanner(database, lower, upper, 0, end_ts, deletes_after=since)
@@ -66,12 +72,11 @@ class ChangedScanner(EntryScanner):
 
 
 class NewerRecords:
-    """A scan of the visible records committed after `since`, which proves that nothing else
-    changed.
+    """A scan of the records committed after `since`, for an incremental backup.
 
-    Until GC removes old versions, a store can still show its state at `since`. If the digest of
-    those keys equals the backup chain's, all changes are commits after `since`, and the chain need
-    not be read. This is known only at the end of the scan.
+    The scan also computes a digest of the keys that were visible at `since`. If that digest equals
+    the backup chain's digest, no other changes exist, and the chain need not be read. The digests
+    can be compared only at the end of the scan.
     """
 
     def __init__(
@@ -82,16 +87,20 @@ class NewerRecords:
         past_sum: KeySum,
         present_sum: KeySum,
     ) -> None:
-        """Prepare the scan; puts visible at `since` go into `past_sum`, current
-        ones `present_sum`.
+        """Prepare to scan `store` for records committed after the timestamp `since`.
+
+        The digest `past_sum` receives the keys that were visible at `since`. The digest
+        `present_sum` receives the keys that are visible at the backup timestamp.
         """
         self._reads, self._since, self._chain_digest = store.reads(), np.uint64(since), chain_digest
         self._past, self._present = DecidedKeys(), store.picker
         self._past_sum, self._present_sum = past_sum, present_sum
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next keys and records, or None; raise OtherPastError if
-        the final proof fails.
+        """Return the next batch of changed keys and their write records, or None at the end.
+
+        At the end, raise BaseMismatchError if the store's data at `since` does not match the backup
+        chain.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -110,8 +119,10 @@ class NewerRecords:
         return None
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
-        """Add a batch to both digests, and return the rows that are visible and
-        newer than `since`.
+        """Return the indexes of the records in a batch that are visible and committed after
+        `since`.
+
+        Also add the batch's keys to the digests of the past and the present state.
         """
         picked, numbers = self._present.look_at(keys, values), self._present_sum.numbers(keys)
         is_shown = np.zeros(len(keys), np.bool_)
@@ -146,8 +157,9 @@ class ChangedRawScanner:
         return self._shown.newest_ts
 
     def scan_batch(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next (data keys, values), or None; raise the errors of
-        `ChangedRecords.take`.
+        """Return the next batch of changed RawKV data keys and values, or None at the end.
+
+        Raise NoBaseError if the backup chain cannot serve as a base.
         """
         return self._records.take()
 

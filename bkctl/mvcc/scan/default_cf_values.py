@@ -32,8 +32,9 @@ _NO_VALUES = ByteStrings.of(())
 
 
 class LongValues:
-    """A reader of default CF values by data key (with ~start_ts); keys must be
-    in ascending order.
+    """A reader of the values that TiKV stores in the default CF instead of in write records.
+
+    Values are requested by their default CF keys, which must be in ascending order.
     """
 
     def __init__(self, database: Database, upper: bytes) -> None:
@@ -73,9 +74,10 @@ class LongValues:
             self._load(keys[start], far=barren > _BARREN_CHUNKS)
 
     def of(self, segment: EntrySegment) -> Iterator[tuple[EntrySegment, ByteStrings]]:
-        """Yield consecutive slices of `segment`, each with its default CF values.
+        """Fetch the default CF values for the entries in `segment`, a few MiB at a time.
 
-        Raise the same errors as `fetch`.
+        Yield each consecutive group of entries with its values. Raise CorruptionError if a value is
+        missing.
         """
         if not len(segment.default_keys):
             yield segment, _NO_VALUES
@@ -122,8 +124,9 @@ class LongValues:
         return None
 
     def _look_up(self, keys: ByteStrings) -> StoredValues | None:
-        """Look up the first few `keys`, which follow the buffered chunk; return None if
-        unsupported.
+        """Fetch the default CF values of the first few `keys` by point lookups instead of scanning.
+
+        Return None if point lookups are not possible.
         """
         if not self._can_look_up or self._scan is None:
             return None
@@ -133,7 +136,10 @@ class LongValues:
         return stored
 
     def _take_buffered(self, keys: ByteStrings) -> StoredValues:
-        """Return the values of keys within the buffered chunk, and consume the chunk up to them."""
+        """Return the values of `keys` from the buffered default CF records.
+
+        The buffered records up to the last of these keys are then discarded.
+        """
         index = _find(keys, self._keys)
         self._wanted += len(index)
         stored = self._stored.thinned(index)

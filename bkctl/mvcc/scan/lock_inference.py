@@ -47,8 +47,10 @@ def infer_txn_outcome(primary: bytes, start_ts: int, home: Home, find_end: FindE
 
 
 def _find_lock(raw_key: bytes, start_ts: int, home: Home) -> tuple[bool, Lock | None]:
-    """Return whether the key's store is available, and the transaction's lock
-    on the key or None.
+    """Look up the lock that the transaction `start_ts` holds on a key.
+
+    Return a pair: whether the key's store is available, and the lock, or None if there is no such
+    lock.
     """
     database = home(raw_key)
     if database is None:

@@ -53,7 +53,7 @@ class Decider(Protocol):
 
 
 class DecidedLocks:
-    """A Decider that answers from a list of locks that were already resolved."""
+    """Provides transaction statuses from a list of locks that were already resolved."""
 
     def __init__(self, decided: Iterable[DecidedLock]) -> None:
         self._known = {(each.primary, each.start_ts): each for each in decided}
@@ -67,13 +67,15 @@ class DecidedLocks:
 
 
 class LockDecider:
-    """A Decider that looks up transactions in stores, which `open_stores` opens on demand."""
+    """Determines the status of a lock's transaction by looking up its primary key in the stores."""
 
     def __init__(
         self, open_stores: Callable[[], Iterable[RecordReader]], home: Home | None = None
     ) -> None:
-        """Prepare the lookups; pass `home` for an offline cluster, to infer unfinished
-        transactions.
+        """Prepare to look up transactions in the stores that `open_stores` opens.
+
+        `home` returns the store that holds a key. Pass it only for an offline cluster, where the
+        outcome of an unfinished transaction can be inferred.
         """
         self._open_stores, self._home = open_stores, home
         self._known: dict[tuple[bytes, int], tuple[int | None, bool]] = {}
@@ -114,7 +116,10 @@ class LockDecider:
 
 
 def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | None:
-    """Return (commit_ts,), (None,) for a rollback, or None if the store has no record of either."""
+    """Look up a transaction's commit or rollback record at its primary key in one store.
+
+    Return `(commit_ts,)` for a commit, `(None,)` for a rollback, and None if there is no record.
+    """
     first = versioned_key(primary, MAX_TS)
     last = first[:-TS_SIZE] + encode_ts(start_ts)
     # A transaction's records are at or after its start_ts, and newer versions sort first.
@@ -137,7 +142,7 @@ class WithDecided:
     """A scan of write records, merged with the records that resolved locks would produce."""
 
     def __init__(self, scan: RecordScan, decided: Iterable[Record]) -> None:
-        """Merge `scan` with `decided`, the sorted records from `committed_records`."""
+        """Merge a write CF scan with `decided`, the sorted write records of committed locks."""
 
         def stored() -> Iterator[Record]:
             while records := scan.take(_BATCH):

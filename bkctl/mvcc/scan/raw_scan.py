@@ -120,9 +120,10 @@ class RawScanner:
 
 
 class Tails(Struct, frozen=True):
-    """The parsed suffixes of API V2 values: their lengths, delete flags and expiry times.
+    """The metadata at the end of each RawKV API V2 value in a batch.
 
-    `expiries` is 0 for a value without an expiry.
+    `lengths` is the size of that metadata in bytes, and `is_deleted` marks deletes. `expiries`
+    holds the expiry times, with 0 for a value that never expires.
     """
 
     lengths: I64
@@ -131,7 +132,10 @@ class Tails(Struct, frozen=True):
 
     @classmethod
     def read(cls, keys: ByteStrings, values: ByteStrings) -> Tails:
-        """Parse the suffixes; raise CorruptionError, naming the key, for an invalid V2 value."""
+        """Parse the flags and expiry time at the end of each RawKV API V2 value.
+
+        Raise CorruptionError, naming the key, if a value is invalid.
+        """
         _check_lengths(keys, values, 1)
         flags: U8 = values.last(1).ravel()
         unknown = flags > (_HAS_EXPIRY | _IS_DELETED)
@@ -139,7 +143,8 @@ class Tails(Struct, frozen=True):
             number = int(unknown.argmax())
             error = CorruptionError(
                 f"the value of {keys[number].hex().upper()} ends in the flags "
-                f"{int(flags[number]):#04x}, which are not valid in API V2"
+                f"{int(flags[number]):#04x}, which are not valid in API V2; the RawKV data is "
+                "corrupt, or uses a different API version"
             )
             raise attach_raw_key(error, keys[number])
         has_expiry = (flags & _HAS_EXPIRY) != 0

@@ -29,7 +29,7 @@ _LONG_BATCH_BYTES = 16 << 20
 
 
 class Writes(Protocol):
-    """A scan of write records in key order; see `ColumnScan.take`."""
+    """A scan that returns batches of write CF records in key order."""
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
         """Return the next batch of keys and records, or None at the end."""
@@ -50,7 +50,11 @@ class EntryScanner:
         end_ts: int,
         deletes_after: int | None = None,
     ) -> None:
-        """Prepare the scan; deletes after `deletes_after` are returned regardless of `start_ts`."""
+        """Prepare to scan the data key range `[lower, upper)`.
+
+        If `deletes_after` is set, the scan returns the deletes committed after that timestamp, even
+        in a full scan.
+        """
         self.picker = Picker(start_ts, end_ts, deletes_after)
         self._database = database
         self._lower, self._upper = lower, upper
@@ -107,7 +111,10 @@ class EntryScanner:
             yield from records
 
     def reads(self) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield batches of keys and write records as read; do not combine with `scan_entries`."""
+        """Yield unfiltered batches of keys and records from the write CF.
+
+        Do not also call `scan_entries`, which consumes the same scan.
+        """
         while (read := self._writes.take()) is not None:
             self.versions += len(read[0])
             yield read
@@ -119,12 +126,12 @@ class EntryScanner:
                 yield segment.keys, segment.values
 
     def scan_entries(self, room: int = 0, until: bytes | None = None) -> EntryBatch | None:
-        """Return the next batch of entries, or None at the end; raise CorruptionError if corrupt.
+        """Return the next batch of entries to back up, or None at the end of the scan.
 
-        A batch has a multiple of 1,024 entries (the last one may have fewer), chosen so that all
-        but its last 1,024 take less than `room` bytes. If all buffered entries fit in `room`, all
-        are returned. The size of default CF values is estimated from earlier ones. The scan also
-        stops at the data key `until`, from which a later call can continue.
+        `room` is the target size of the batch in bytes. Batches grow in steps of 1,024 entries, so
+        the last step may exceed it. The size of default CF values is estimated from earlier values.
+        The scan pauses at the data key `until`, and a later call can continue from there. Raise
+        CorruptionError if a record is corrupt.
         """
         while self._pending_size < BATCH_LIMIT and (until is None or self.picker.user_key < until):
             # Copy the few remaining entries, so that the previous read's buffers can be freed.

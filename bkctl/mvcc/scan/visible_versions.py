@@ -28,13 +28,17 @@ from bkctl.mvcc.format.write import DELETE, PUT
 
 
 class DecidedKeys:
-    """A tracker, across batches, of whether a newer version has already decided a key's value."""
+    """Tracks which MVCC versions are hidden by a newer version of the same key, across batches."""
 
     def __init__(self) -> None:
         self._decided = False
 
     def undecided(self, is_new: Mask, decides: Mask) -> Mask:
-        """Return a mask of the versions that no newer deciding version of their key precedes."""
+        """Return a mask of the MVCC versions that are not hidden by a newer version of their key.
+
+        `is_new` marks the first version of each key. `decides` marks the versions that hide older
+        ones, such as puts and deletes.
+        """
         follows_decision = np.concatenate(([self._decided], decides[:-1]))
         if (is_new | follows_decision).all():
             return is_new
@@ -47,7 +51,10 @@ class DecidedKeys:
         return undecided
 
     def go_on(self, is_new: Mask, decides: Mask) -> None:
-        """Remember whether the last key of a batch is decided, for the next batch."""
+        """Remember whether a batch's last key has a version that hides its older versions.
+
+        The older versions may be in the next batch.
+        """
         start = is_new.tobytes().rfind(1)
         if start >= 0:
             self._decided = bool(decides[start:].any())
@@ -56,7 +63,11 @@ class DecidedKeys:
 
 
 class Picked(Struct):
-    """A batch of versions: `records` are the parsed `candidates`, and `rows` the visible ones."""
+    """A batch of MVCC versions, with the result of selecting the visible ones.
+
+    `candidates` are the indexes of the versions that may be visible, and `records` are their parsed
+    write records. `rows` are the positions in `candidates` of the visible versions.
+    """
 
     keys: VersionKeys
     values: ByteStrings
@@ -93,8 +104,11 @@ class Picker:
     """
 
     def __init__(self, start_ts: int, end_ts: int, deletes_after: int | None = None) -> None:
-        """Prepare the selection; deletes after `deletes_after` are emitted regardless of
+        """Prepare to select the versions that are visible at `end_ts` and committed after
         `start_ts`.
+
+        If `deletes_after` is set, the deletes committed after that timestamp are selected, even in
+        a full scan.
         """
         self._start_ts, self._end_ts = start_ts, end_ts
         self._deletes_after = (start_ts or None) if deletes_after is None else deletes_after
