@@ -163,10 +163,11 @@ def _prepare_lock_resolution(
     context: RunContext,
     lost: Sequence[Span] = (),
 ) -> BackupTask:
-    """Return the task with the key routes needed to resolve transaction locks, if that is enabled.
+    """Prepare the workers' task for resolving transaction locks, if the request enables that.
 
-    `lost` key ranges are excluded from the routes: if a primary key is in one, a missing commit
-    record proves nothing about the transaction.
+    For an offline cluster, the task gets a map from keys to the stores that hold them. The `lost`
+    key ranges are left out of that map: if a primary key is in one, a missing commit record proves
+    nothing about the transaction.
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
@@ -247,9 +248,9 @@ def _make_size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:
 
 
 class _RangeRetry(Struct, frozen=True):
-    """A callable that backs up ranges again from a new store snapshot.
+    """A callable that backs up failed key ranges again from a new store snapshot.
 
-    See `_prepare_lock_resolution` for `lost`.
+    `lost` are the key ranges lost to corruption, in which transaction status is not looked up.
     """
 
     job: Job
@@ -296,7 +297,10 @@ def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailu
 
 
 def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[BackupRange]:
-    """Split `brange` along the `ranges` of a newer plan; return [] unless they cover all of it."""
+    """Split a key range at the boundaries of the `ranges` of a newer backup plan.
+
+    Return an empty list if the newer plan does not cover the entire range.
+    """
     end = brange.data_end_key
     first = bisect_right(ranges, brange.data_start_key, key=attrgetter("data_start_key")) - 1
     parts, next_key = [], brange.start_key

@@ -321,13 +321,14 @@ def protect_from_gc(
     base: Base,
     stored_point: int | None = None,
 ) -> str:
-    """Check the GC safe point and, if requested, set a service GC safe point.
+    """Check that GC has not removed versions that the backup needs, and hold back GC if requested.
 
-    Return the reason why GC may have removed changes made since the base backup, or "" if it cannot
-    have. Call this after the time range is fixed and the store snapshot is taken. `stored_point` is
-    the safe point read from the store, which is used if no other is known.
+    Return a message if GC may have removed changes made since the base backup. Return "" if it
+    cannot have.
 
-    Raise UsageError if GC has removed versions that a comparison with the base cannot make up for.
+    Call this after the time range is fixed and the store snapshot is taken. `stored_point` is the
+    GC safe point read from the store, which is used if no other is known. Raise UsageError if GC
+    has removed versions that a comparison with the base backup cannot make up for.
     """
     if scope.has_plain_keys:
         return ""  # GC does not apply to key-value pairs without versions
@@ -452,7 +453,11 @@ def _publish(
 def _with_named_keys(
     request: BackupRequest, opened: RenewableStores, store_id: int, context: RunContext
 ) -> Scope:
-    """Return the scope with its table names resolved to keys through `open_store_schemas`."""
+    """Return the backup's scope, with key bounds that were specified as table names resolved to
+    keys.
+
+    The table IDs are looked up in the TiDB schemas of the stores.
+    """
     if request.read_window is None:
         return request.scope
     scope = structs.replace(request.scope, start_key=SCHEMAS, end_key=SCHEMAS_END)

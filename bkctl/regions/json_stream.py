@@ -92,7 +92,9 @@ class JsonStream:
             except RecursionError:
                 raise self._error("the JSON is nested too deeply to be a Region map") from None
             except ValueError:
-                raise self._error("a number in the JSON is far too long") from None
+                raise self._error(
+                    "invalid Region map: a number in the JSON is far too long"
+                ) from None
             else:
                 # A number may continue in the next chunk.
                 if end < len(self._buffer) or not self._more():
@@ -122,11 +124,12 @@ class JsonStream:
         read_some: Callable[[str], list[_Element] | None],
         read_one: Callable[[object, int], _Element],
     ) -> list[_Element]:
-        """Parse the next value as a list, and return its converted elements.
+        """Parse the next JSON value as a list, and return its elements converted by the callbacks.
 
-        The first group of `some` matches a batch of elements that more elements follow. The match
-        is only a guess: `read_some` receives the batch as a JSON list, and returns None if it
-        cannot parse it. In that case `read_one` is called with each value and its index.
+        For speed, the regular expression `some` guesses where a batch of complete elements ends;
+        its first group is the batch. `read_some` converts the batch's text, passed as a JSON list,
+        and returns None if it cannot. In that case `read_one` is called with each parsed element
+        and its index.
         """
         found: list[_Element] = []
         self._take("[", "Expecting value")
@@ -150,7 +153,12 @@ class JsonStream:
                 return found
 
     def end(self, beginning: re.Pattern[str]) -> None:
-        """Raise RegionMapError if another document follows, or any text on this one's last line."""
+        """Check that the JSON document has ended, and raise RegionMapError for unexpected trailing
+        text.
+
+        Text on later lines is allowed, unless it looks like more JSON. `beginning` matches the
+        start of a JSON document.
+        """
         before = self._buffer[: self._at]
         if not self.peek():
             return
@@ -183,7 +191,9 @@ class JsonStream:
         self._careful_to -= len(gone)
         self._count(gone)
         if len(self._buffer) > MAX_VALUE:
-            raise self._error(f"a JSON value is longer than {MAX_VALUE >> 20} MiB")
+            raise self._error(
+                f"invalid Region map: a JSON value is longer than {MAX_VALUE >> 20} MiB"
+            )
         texts, wanted = [self._buffer], max(_CHUNK, len(self._buffer))
         while wanted > 0:
             try:

@@ -141,7 +141,7 @@ def encode_region_local_state(state: PeerState, region: Region) -> bytes:
 
 def _read_region(message: metapb_pb2.Region) -> Region:
     if message.id == 0:
-        raise CorruptionError("the Region in the record has no ID")
+        raise CorruptionError("the Region in the RegionLocalState record has no ID")
     if message.end_key and message.start_key >= message.end_key:
         raise CorruptionError("the Region's end_key is not after start_key")
     epoch = RegionEpoch(message.region_epoch.conf_ver, message.region_epoch.version)

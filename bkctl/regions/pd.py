@@ -183,7 +183,9 @@ class _Peer(msgspec.Struct, gc=False):
     is_learner: bool | None = None
 
     def flags(self) -> int:
-        """Return the role and the witness bit, packed as in `Peers.ENTRY`."""
+        """Return one byte with the peer's role number, plus the bit 0x80 if the
+        peer is a witness.
+        """
         role = self.role if self.role_name is None else self.role_name
         # Older PD versions have no roles, only a learner flag.
         flags = bool(self.is_learner) if role is None else _FLAGS[role]
@@ -212,10 +214,10 @@ class _Entry(msgspec.Struct, gc=False):
 
 
 class RegionReader:
-    """A converter from JSON to Regions; `source` names the input in error messages.
+    """A converter from PD's JSON to Region objects; `source` names the input in error messages.
 
-    msgspec decodes and type-checks the values in a third of the time that Python needs for the JSON
-    alone. Equal epochs, and the boundary key of adjacent Regions, share one object.
+    It uses msgspec, which is about three times as fast as Python's JSON parser. To save memory,
+    equal epochs and the boundary key of adjacent Regions share one object.
     """
 
     def __init__(self, source: str) -> None:
@@ -225,7 +227,10 @@ class RegionReader:
         self._last_key = b""
 
     def many(self, text: str) -> list[Region] | None:
-        """Parse a JSON list of Regions; return None on any error, which `one` then explains."""
+        """Parse a JSON list of Regions quickly, and return None if any of them is invalid.
+
+        The caller can then pass each element to `one` to get a precise error message.
+        """
         try:
             return list(self._regions(self._decode(text)))
         except (msgspec.MsgspecError, ValueError, RecursionError):

@@ -52,7 +52,11 @@ def ask_pd(
 
 
 def post_to_pd(urls: str, path: str, content: bytes, tls: Tls | None = None) -> None:
-    """POST a JSON document and ignore the answer, which need not be JSON; raises as `ask_pd`."""
+    """Send a JSON document to PD by HTTP POST, and ignore the body of the response.
+
+    The comma-separated addresses in `urls` are tried in order. Raise UsageError if all of them
+    fail.
+    """
     _ask_in_turn(urls, path, lambda answer: None, tls, content)
 
 
@@ -208,6 +212,9 @@ def _read(answer: requests.Response, end: float) -> bytes:
 
 
 def _error_suffix(content: bytes) -> str:
-    """Return ": " and the server's error text if it is one short line, otherwise ""."""
+    """Return the error text of an HTTP response, prefixed with ": ", for appending to a message.
+
+    Return "" unless the text is one short printable line.
+    """
     text = content.decode("utf-8", "replace").strip().strip('"')
     return f": {text}" if 0 < len(text) <= _MAX_ERROR_TEXT and text.isprintable() else ""

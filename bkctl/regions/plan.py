@@ -154,7 +154,10 @@ class RegionWalker:
 def make_plan(
     store_id: int | None, start_key: bytes, end_key: bytes, region_map: RegionMap, is_raw: bool
 ) -> Plan:
-    """Plan the backup of a range of raw user keys; the parameters are those of `RegionWalker`.
+    """Build a plan with the key range of each Region that a store backs up in [start_key, end_key).
+
+    The keys are raw user keys. Regions whose leader is on another store are skipped, unless
+    `store_id` is None.
 
     Raise UsageError for an empty range, and RegionMapError if a Region in the range has wrongly
     encoded keys, so that neither error can occur during the backup.

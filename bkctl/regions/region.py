@@ -25,10 +25,11 @@ class Peer(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class Peers(Sequence[Peer]):
-    """A packed sequence of peers that creates `Peer` objects on demand, and equals their tuple.
+    """A compact, read-only sequence of a Region's peers, stored as packed bytes.
 
-    A million Regions have three million peers, few of which are ever used. Packing them takes a
-    quarter of the memory and of the construction time.
+    It creates `Peer` objects on demand, and compares equal to a tuple of the same peers. A million
+    Regions have three million peers, few of which are ever used. Packing them takes a quarter of
+    the memory and of the construction time.
     """
 
     __slots__ = ("_packed",)
@@ -38,12 +39,12 @@ class Peers(Sequence[Peer]):
     WITNESS = 0x80
 
     def __init__(self, packed: bytes) -> None:
-        """Wrap concatenated `ENTRY` records."""
+        """Create the sequence from bytes that hold one packed `ENTRY` record per peer."""
         self._packed = packed
 
     @classmethod
     def of(cls, peers: Iterable[Peer]) -> Peers:
-        """Pack a sequence of peers."""
+        """Pack a Region's `Peer` objects into a compact `Peers` sequence."""
         return cls(
             b"".join(
                 cls.ENTRY.pack(
@@ -57,7 +58,9 @@ class Peers(Sequence[Peer]):
 
     @classmethod
     def peer_of(cls, peer_id: int, store_id: int, flags: int) -> Peer:
-        """Create a peer from the unpacked fields of an `ENTRY`."""
+        """Create a Peer from its packed fields; `flags` holds the role's number and the witness
+        bit.
+        """
         return Peer(peer_id, store_id, ROLES[flags & ~cls.WITNESS], flags & cls.WITNESS != 0)
 
     def __iter__(self) -> Iterator[Peer]:

@@ -126,8 +126,9 @@ class RegionMap:
 
 
 def whole_key_space() -> RegionMap:
-    """Return a map with one Region, without peers, that covers all keys, for stores without
-    Regions.
+    """Return a placeholder Region map whose single Region covers all keys and has no peers.
+
+    It is used to back up a store without Region information.
     """
     return RegionMap((Region(1, b"", b"", RegionEpoch(0, 0)),), origin="none")
 
@@ -221,7 +222,7 @@ def _outdated(region: Region, newest: Region) -> str:
 
 
 class _PositionSet:
-    """A set of integers that finds the nearest smaller member in two steps.
+    """A set of non-negative integers that quickly finds the largest member below a given number.
 
     It is a bitmap in blocks, plus one bit per non-empty block. Inserting into a sorted list would
     cost O(n) each time.

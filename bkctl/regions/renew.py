@@ -34,8 +34,10 @@ from bkctl.regions.region_map import RegionMap, is_before_end
 
 
 class Renewed(Struct, frozen=True):
-    """An updated Region map, in which the store's records `taken` replace the
-    Regions `replaced`.
+    """A Region map that was updated from a store's own Region metadata.
+
+    `replaced` are the outdated Regions that were removed, and `taken` are the store's Regions that
+    replace them.
     """
 
     region_map: RegionMap
@@ -157,8 +159,10 @@ def _is_covered(region: Region, by: Sequence[Region]) -> bool:
 def _drop_partial_replacements(
     old: dict[int, Region], usable: dict[int, tuple[Region, list[Region]]]
 ) -> None:
-    """Remove entries from `old` and `usable` until the records replace the old
-    Regions completely.
+    """Discard each replacement of an outdated Region that does not cover all of that Region's keys.
+
+    `old` holds the outdated Regions and `usable` the store's Regions that replace them. Both are
+    modified in place.
     """
     has_shrunk = True
     while has_shrunk:

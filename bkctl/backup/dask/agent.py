@@ -34,19 +34,25 @@ _LOOK_SECONDS = 2.0
 
 
 class Numbered(Struct, frozen=True):
-    """A job and its request number, as sent to a worker process."""
+    """A backup job for a worker process, with the number of the request that submitted it."""
 
     number: int
     job: RangeJob
 
 
 def run_numbered(job: Numbered, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Run a job, tagging each event with the job's number, because upload events arrive later."""
+    """Back up the key ranges of a job, and emit each progress event with the job's request number.
+
+    The number is needed because upload events can arrive after the worker has started another job.
+    """
     return run_range_job(job.job, lambda event: emit((job.number, event)), cancelled)
 
 
 class Agent:
-    """A server that handles the requests on one connection until it closes."""
+    """The server on a store's machine that runs backup jobs and answers queries about the store.
+
+    It receives requests from one Dask worker, until their connection closes.
+    """
 
     def __init__(self, connection: Connection, pool: WorkerPool) -> None:
         self._connection, self._pool = connection, pool

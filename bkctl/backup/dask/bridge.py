@@ -74,8 +74,9 @@ class AgentProcess:
         threading.Thread(target=self._listen, name="bkctl-agent", daemon=True).start()
 
     def send(self, asked: Parcel) -> queue.SimpleQueue[Any]:
-        """Send a question or job, and return a queue of its replies; None there means the agent
-        exited.
+        """Send a query or a backup job to the agent, and return a queue that receives its replies.
+
+        The queue receives None if the agent exits.
         """
         own: queue.SimpleQueue[Any] = queue.SimpleQueue()
         with self._lock:
@@ -159,7 +160,10 @@ def open_agent(worker_id: str, processes: int) -> Lease:
 
 
 def ask(lease: Lease, question: Parcel) -> Parcel:
-    """Send a question to an agent, and return its answer or a `Refused` (a Dask task)."""
+    """Send a query about a store to its remote agent, and return the reply.
+
+    This runs as a Dask task. An error is returned as a `Refused` reply instead of being raised.
+    """
     if lease.agent is None:
         return Parcel(Refused("WorkerDiedError", _GONE))
     answer: Parcel | None = _next(lease.agent, lease.agent.send(question))
@@ -214,10 +218,10 @@ def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess
 
 
 def _next(agent: AgentProcess, waiting: queue.SimpleQueue[Any], due: float = math.inf) -> Any:
-    """Return the agent's next reply, or None if it has exited; close it if the Dask worker is
-    closing.
+    """Wait for the next reply of a remote agent and return it, or None if the agent has exited.
 
-    Raise queue.Empty if nothing arrives before the monotonic time `due`.
+    Raise queue.Empty if nothing arrives before the monotonic time `due`. If the Dask worker is
+    shutting down, the agent is stopped.
     """
     from distributed import get_worker
 

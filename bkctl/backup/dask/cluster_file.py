@@ -64,8 +64,9 @@ class ClusterStore(Struct, frozen=True):
         return self.places[0].paths["path"]
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
-        """Return the options for opening the store on a worker with these names; None if none
-        matches.
+        """Return `options` with the store's paths on the Dask worker that has these names.
+
+        Return None if the cluster file has no paths for that worker.
         """
         fitting = [place for place in self.places if place.fits(*names)]
         if not fitting:

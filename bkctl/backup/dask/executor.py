@@ -56,8 +56,10 @@ class DaskExecutor:
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
     ) -> None:
-        """Prepare to open `stores` in this order, waiting up to `grace` seconds for a store's
-        worker.
+        """Create an executor that backs up `stores` through the workers of a Dask scheduler.
+
+        If no Dask worker can read a store, the executor waits up to `grace` seconds for one to
+        join.
         """
         self._scheduler, self._stores, self._grace = scheduler, stores, grace
         self._readers: Sequence[Readers] = ()
@@ -149,8 +151,9 @@ class DaskExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Resolve the locks now on the coordinator, because no single machine
-        can read all stores.
+        """Resolve the transaction locks in `ranges` before the scan, and return the task unchanged.
+
+        The coordinator does this, because no single machine can read all stores.
         """
         sources = [own.first for own in self._readers]
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
@@ -302,7 +305,10 @@ class DaskExecutor:
                 )
 
     def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
-        """Start an agent and bring it to the first agent's state; runs in a background thread."""
+        """Start another agent for a store, with the same snapshot state as the store's first agent.
+
+        This runs in a background thread.
+        """
 
         def is_over() -> bool:
             return own.is_over or self._stopped_at is not None

@@ -20,7 +20,10 @@ from bkctl.regions.plan import BackupRange
 
 
 class RemoteLockDecisions:
-    """Resolved locks, grouped by store index and sorted by key."""
+    """The outcomes of the transactions whose locks block a distributed backup.
+
+    The locks are grouped by store index and sorted by key.
+    """
 
     def __init__(self, by_view: Sequence[Sequence[DecidedLock]]) -> None:
         self._by_view = by_view
@@ -42,10 +45,10 @@ def decide_locks(
     end_ts: int,
     routes: Sequence[BackupRange] | None,
 ) -> RemoteLockDecisions:
-    """Resolve the locks in `ranges` that block a read at `end_ts`, omitting the unresolvable ones.
+    """Determine whether each transaction lock that blocks a read at `end_ts` was committed.
 
-    `routes` map keys to their selected replicas if the cluster is offline
-    (`bkctl.mvcc.scan.lock_inference`).
+    Only locks within `ranges` are examined, and those with an unknown outcome are omitted. For an
+    offline cluster, `routes` map each key to the store that has its selected replica.
     """
     decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
     decided: list[list[DecidedLock]] = []

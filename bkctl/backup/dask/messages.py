@@ -39,7 +39,9 @@ class Parcel:
 
 
 class Question(Struct, frozen=True):
-    """A request to call a method of `bkctl.backup.dask.store.WorkerStore` with `args`."""
+    """A request that a remote agent call a `WorkerStore` method with `args` and
+    return the result.
+    """
 
     method: Callable[..., Any]
     args: tuple[Any, ...]
@@ -65,8 +67,9 @@ class Refused(Struct, frozen=True):
 
 
 def _own_error(name: str) -> type[BkctlError] | None:
-    """Return the class `name` in `bkctl.errors` if it can be built from a
-    message, otherwise None.
+    """Return the exception class called `name` in `bkctl.errors`.
+
+    Return None if there is no such class, or if it cannot be constructed from a message.
     """
     found = getattr(errors, name, None)
     is_error = isinstance(found, type) and issubclass(found, BkctlError)

@@ -87,10 +87,10 @@ def open_remote(
     *,
     allow_minority: bool,
 ) -> RemoteStores:
-    """Open the stores concurrently, each on the Dask worker with the most slots for it.
+    """Open the stores of a distributed backup concurrently, and select a replica of each Region.
 
-    Wait up to `grace` seconds for workers. Raise UsageError if a store has none, and any error of
-    `Stores`.
+    Each store is opened on the Dask worker that can run the most jobs for it. Raise UsageError if a
+    store still has no worker after `grace` seconds.
     """
     workers = _find_workers(scheduler, stores, grace, is_cancelled)
     opened: list[RemoteAgent] = []

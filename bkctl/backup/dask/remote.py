@@ -32,9 +32,10 @@ Pairs = list[tuple[bytes, bytes]]
 
 
 class RemoteAgent:
-    """The coordinator's handle on one store's agent; `writer` is the agent's number in file names.
+    """The coordinator's handle on an agent, the process that reads a store on another machine.
 
-    `first_worker` is the index of its first worker process among the processes of all agents.
+    `writer` is a number that makes the names of this agent's backup files unique. `first_worker` is
+    the index of its first worker process among the processes of all agents.
     """
 
     def __init__(
@@ -45,7 +46,10 @@ class RemoteAgent:
         store: int,
         is_cancelled: Callable[[], bool],
     ) -> None:
-        """Request the start of the agent; a failure to start shows in the first answer."""
+        """Start an agent for `store` on a Dask worker, without waiting for it.
+
+        If the agent fails to start, the first call of `ask` raises the error.
+        """
         self.worker, self.store, self.host = worker, store, about.host
         self.slots = worker.slots[store]
         self.writer = self.first_worker = 0
@@ -96,15 +100,16 @@ def close_agents(scheduler: Scheduler, agents: Sequence[RemoteAgent]) -> None:
 
 
 class RemoteSource:
-    """A proxy for a remote store, usable as an OpenStore, a replica Candidate and lock Records.
+    """A proxy for a TiKV store on another machine, which forwards each call to the store's agent.
 
-    `has_log` is true if the store has a Raft log. The other attributes are set by `finish`.
+    It is used to plan the backup, select replicas and look up transaction status. `has_log` is true
+    if the store has a Raft log. The other attributes are set by `finish`.
     """
 
     lineage = None
 
     def __init__(self, agent: RemoteAgent, options: SourceOptions) -> None:
-        """Have the agent snapshot the store; errors of RaftSource propagate."""
+        """Ask the remote agent to snapshot the store, and raise its error if that fails."""
         self.agent, self.place = agent, agent.place
         # Warnings about the remote machine's key files are not forwarded.
         options = replace(options, warn=_ignore_warning)
@@ -115,8 +120,9 @@ class RemoteSource:
         return self.agent.ask(WorkerStore.read)
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the Raft log on the agent, and remember `decided` so that other agents can repeat
-        it.
+        """Apply the store's Raft log on the remote agent, and return the status of each replica.
+
+        `decided` is remembered, so that other agents of the same store can apply the same entries.
         """
         self._decided.append(dict(decided or {}))
         return self.agent.ask(WorkerStore.apply, self._decided[-1])
@@ -139,7 +145,7 @@ class RemoteSource:
         self.written_at = facts.written_at
 
     def follow(self, other: RemoteSource) -> None:
-        """Repeat the Raft log decisions of another agent of the same store, and finish opening."""
+        """Apply the same Raft log entries as another agent of this store, and finish opening it."""
         if self.has_log and other.has_log:
             self.read()
             for decided in other._decided:
@@ -190,7 +196,7 @@ class RemoteSource:
 
 
 class _FetchedRecords:
-    """A cursor over records that are already fetched; see `bkctl.store.scan.rocksdb_scan.Takes`."""
+    """A cursor that returns, in batches, key-value pairs already fetched from a remote store."""
 
     def __init__(self, records: Pairs) -> None:
         self._records = iter(records)
@@ -200,9 +206,10 @@ class _FetchedRecords:
 
 
 def difference(own: RemoteSource, first: RemoteSource, chosen: Iterable[Choice]) -> str:
-    """Return why `own` cannot replace `first` for the `chosen` Regions, or "" if it can.
+    """Explain why the store snapshot `own` cannot replace the snapshot `first` in a running backup.
 
-    Both are expected to be snapshots of the same store, with the same Raft log decisions applied.
+    Return "" if it can: both are of the same store, and each of the `chosen` Regions is in the same
+    Raft state in both.
     """
     if own.ident != first.ident:
         return f"the directory holds store {own.ident.store_id} of cluster {own.ident.cluster_id}"

@@ -104,18 +104,20 @@ class Scheduler:
                 self.look()
 
     def subscribe(self, handler: Callable[[Any], None]) -> str:
-        """Create and return a topic whose events are unpickled and passed to `handler` in another
-        thread.
+        """Subscribe to a new Dask event topic, and return the topic's name.
 
-        A task's events are delivered before the callbacks of its future are called.
+        Each event is unpickled and passed to `handler` in another thread. A task's events are
+        delivered before the callbacks of its future are called.
         """
         topic = f"bkctl-{uuid4().hex}"
         self._client.subscribe_topic(topic, lambda event: handler(pickle.loads(event[1])))
         return topic
 
     def submit(self, worker: str, store: int | None, function: Any, *args: Any) -> Any:
-        """Submit a task to exactly one worker and return its future; it uses a slot of `store`, if
-        set.
+        """Submit a Dask task to one specific worker, and return its future.
+
+        If `store` is set, the task counts towards the worker's limit of concurrent jobs for that
+        store.
         """
         return self._client.submit(
             function,
@@ -128,8 +130,10 @@ class Scheduler:
         )
 
     def result(self, future: Any, worker: str, is_cancelled: Callable[[], bool]) -> Any:
-        """Wait for a task's result; raise WorkerLostError if its worker is
-        lost, or CancelledError.
+        """Wait for a Dask task to finish, and return its result.
+
+        Raise WorkerLostError if its worker is lost, and CancelledError if `is_cancelled` returns
+        true.
         """
         is_done = threading.Event()
         future.add_done_callback(lambda _: is_done.set())
@@ -146,7 +150,10 @@ class Scheduler:
 
     def _lost(self, worker: str, why: str) -> BkctlError:
         if self.is_lost:
-            return WorkerDiedError(f"the connection to the Dask scheduler {self.address} broke")
+            return WorkerDiedError(
+                f"the connection to the Dask scheduler {self.address} broke; check that the "
+                "scheduler is running"
+            )
         return WorkerLostError(f"Dask worker {worker} was lost ({why})")
 
     def run(
@@ -175,7 +182,9 @@ class Scheduler:
                 "it there from a checkout of that version: pip install '.[dask]'"
             )
         if not isinstance(answer, bridge.About):
-            raise BkctlError(f"Dask worker {worker} does not answer")
+            raise BkctlError(
+                f"Dask worker {worker} does not answer; check that it is running and reachable"
+            )
         if answer.version != __version__:
             raise UsageError(
                 f"Dask worker {worker} runs bkctl {answer.version}, but this machine runs "

@@ -46,7 +46,10 @@ class RemoteStoreFacts(Struct, frozen=True):
 
 
 class WorkerStore:
-    """The store that an agent serves. Call `open` first; methods raise BkctlError."""
+    """A TiKV store that a remote agent holds open on behalf of the backup coordinator.
+
+    Call `open` before any other method. Methods raise BkctlError on failure.
+    """
 
     _source: RaftSource
     _replaying: AbstractContextManager[RaftReplayer | None]

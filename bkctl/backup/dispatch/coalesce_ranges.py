@@ -23,7 +23,7 @@ _PIECES_PER_JOB = 4
 
 
 class JoinedRange(BackupRange, frozen=True, gc=False):
-    """Adjacent ranges that are backed up as one range, under the Region of the first."""
+    """Several adjacent key ranges that are backed up as one, under the first range's Region ID."""
 
     members: tuple[BackupRange, ...] = ()
 
@@ -46,7 +46,10 @@ def members_of(brange: BackupRange) -> tuple[BackupRange, ...]:
 
 
 def as_one(brange: BackupRange) -> BackupRange:
-    """Return the range without its list of members, which workers do not need."""
+    """Convert a joined key range to an ordinary BackupRange, without its list of members.
+
+    Workers do not need that list. A range that is not joined is returned unchanged.
+    """
     if not isinstance(brange, JoinedRange):
         return brange
     return BackupRange(*(getattr(brange, name) for name in BackupRange.__struct_fields__))
@@ -80,7 +83,11 @@ def _is_next(brange: BackupRange, other: BackupRange) -> bool:
 
 
 def _read_mode(brange: BackupRange) -> tuple[int, bool, bool]:
-    """Return the range's store index, and whether it is read in full or compared with the base."""
+    """Return the attributes that two key ranges must share to be scanned together.
+
+    These are the store index, whether the range is backed up in full, and whether it is compared
+    with the base backup.
+    """
     return brange.view, brange.takes_all, brange.is_compared
 
 

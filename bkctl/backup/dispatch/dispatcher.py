@@ -45,16 +45,17 @@ _SMALL_BYTES = 16 << 20
 
 
 class Forward(Protocol):
-    """A source of the ranges that are still to be backed up."""
+    """An interface that hands out, in batches, the key ranges that remain to be backed up."""
 
     def forward(self, limit: int) -> list[BackupRange]:
         """Return up to `limit` further ranges, or an empty list if none are left."""
 
 
 class FairShares:
-    """A range queue whose batches shrink towards the end, so that workers finish at the same time.
+    """A queue that hands out the key ranges of a backup to workers in batches.
 
-    All ranges of a batch belong to one store, for which the executor has a free slot.
+    Batches shrink towards the end, so that all workers finish at about the same time. All ranges of
+    a batch belong to one store, for which the executor can start another job.
     """
 
     def __init__(
@@ -63,8 +64,10 @@ class FairShares:
         executor: Executor,
         size_of: Callable[[BackupRange], int] | None = None,
     ) -> None:
-        """Queue the ranges; `size_of` estimates a range's bytes, allowing larger batches of small
-        ones.
+        """Queue the key ranges to back up, grouped by store.
+
+        `size_of` estimates a range's size in bytes. With it, a batch can hold more ranges if they
+        are small.
         """
         self._executor, self._size_of = executor, size_of
         self._left: dict[int, deque[BackupRange]] = {}
@@ -126,9 +129,7 @@ class _PendingRange:
 
 
 class BackupRun:
-    """One pass over a queue of ranges; `run` drives the worker pool until all have finished or
-    failed.
-    """
+    """A loop that sends key ranges to backup workers until every range has finished or failed."""
 
     def __init__(
         self,

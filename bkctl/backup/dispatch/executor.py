@@ -64,11 +64,14 @@ class Executor(Runner, Protocol):
         """Return how many jobs can run concurrently for the store with index `view`, at least 1."""
 
     def room_in(self, view: int) -> int:
-        """Return how many more jobs could start for that store; at least 1 if it has no job."""
+        """Return how many more jobs can start now for the store with index `view`.
+
+        The result is at least 1 if no job is running for that store.
+        """
 
     def staff(self, parts: int) -> int:
-        """Prepare workers for `parts` ranges, and return the number of jobs
-        that run concurrently.
+        """Start enough workers to back up `parts` key ranges, and return how many jobs can run at
+        once.
         """
 
     def route_locks(
@@ -78,11 +81,12 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Return the task with the data needed to resolve the locks in `ranges`, or resolve them
-        now.
+        """Prepare to resolve the transaction locks in `ranges`, and return the task for the
+        workers.
 
-        `routes` map keys to the stores with their selected replicas. They are passed only if the
-        cluster is offline.
+        An executor either adds the data that workers need to the task, or resolves the locks
+        itself. For an offline cluster, `routes` map each key to the store that has its selected
+        replica. For a running cluster, `routes` is None.
         """
 
     def dismiss(self) -> None:

@@ -37,7 +37,10 @@ class LocalExecutor:
     """An Executor for stores on this machine; any worker can read any store."""
 
     def __init__(self, pool: WorkerPool, jobs: int, elect: Elect | None = None) -> None:
-        """Use `pool` for up to `jobs` concurrent jobs; see LocalStores for `elect`."""
+        """Create an executor that runs up to `jobs` backup jobs at once in the worker pool.
+
+        If `elect` is set, it replaces the default method of selecting a replica of each Region.
+        """
         self.pool = pool
         self._jobs = jobs
         self._elect = elect
@@ -110,7 +113,11 @@ class LocalExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Write the key routes to a file, so that workers can resolve locks across all stores."""
+        """Write a file that maps key ranges to stores, and return the task with that file's path.
+
+        Workers use the file to find the store that has a transaction's status. Without `routes`,
+        the task is returned unchanged.
+        """
         if routes is None:
             return task
         # Keys of an encrypted store must not be written to a plaintext file.

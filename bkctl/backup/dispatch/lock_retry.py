@@ -43,10 +43,11 @@ def wait_for_locks(
     end: EndLocks = lambda locked: ([], locked),
     pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
 ) -> RunResult:
-    """Retry locked ranges until none is locked or the timeout expires; return the merged result.
+    """Retry the key ranges that failed on transaction locks, and return the combined result.
 
-    Only the ranges that `end` returns as retryable are retried. `pauses` are the first and the
-    longest pause between attempts, in seconds.
+    Retrying stops when no range is locked or the timeout expires. Before each attempt, `end`
+    divides the locked ranges into those that stay failed and those to retry. `pauses` are the first
+    and the longest pause between attempts, in seconds.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []

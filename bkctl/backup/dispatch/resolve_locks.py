@@ -66,8 +66,9 @@ def resolve_locks(
 def end_locks(
     locked: Sequence[RangeFailure], ask: Ask
 ) -> tuple[list[RangeFailure], list[RangeFailure]]:
-    """Have the cluster resolve the ranges' locks; return the still locked and the retryable
-    failures.
+    """Ask the cluster to resolve the transaction locks on which key ranges failed.
+
+    Return two lists: the failures whose ranges are still locked, and those that can now be retried.
     """
     answers = ask(locked)
     free = [
@@ -85,10 +86,10 @@ def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
 
 
 class AskCluster(Struct, frozen=True):
-    """An `Ask` that resolves locks up to `end_ts` through the store's cluster.
+    """A callable that asks the running cluster to resolve transaction locks up to `end_ts`.
 
-    `notify` receives the number of resolved transactions. If the cluster cannot be reached, the
-    ranges remain failed and the reason is added to their messages.
+    `notify` receives a message with the number of resolved transactions. If the cluster cannot be
+    reached, the key ranges remain failed and the reason is added to their messages.
     """
 
     cluster: OnlineCluster

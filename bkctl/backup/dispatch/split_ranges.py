@@ -30,10 +30,11 @@ def balance(
     min_piece_size: int = MIN_PIECE_SIZE,
     blobs: Sequence[BlobFileMeta] = (),
 ) -> list[BackupRange]:
-    """Return the ranges, with those that exceed a fair share of the total bytes split into pieces.
+    """Split large key ranges so that `jobs` workers get similar amounts of data, and return all
+    ranges.
 
-    `files` are the SST files to scan, and `blobs` their Titan blob files. Ranges with a content
-    digest are not split, and nothing is split if there is only one job.
+    Sizes are estimated from the SST `files` and their Titan blob files, `blobs`. Ranges with a
+    content digest are not split, and nothing is split if there is only one job.
     """
     ranges = list(ranges)
     if jobs < 2:
@@ -83,11 +84,15 @@ class Sizes:
         return [max(0, int(size)) for size in accumulate(rises[:-1])]
 
     def of(self, brange: BackupRange) -> int:
-        """Return the total size of the files that start within a backup range."""
+        """Estimate a key range's size in bytes, as the total size of the SST files that start in
+        it.
+        """
         return self.between(brange.data_start_key, brange.data_end_key)
 
     def between(self, start: bytes, end: bytes) -> int:
-        """Return the total size of the files that start in [start, end)."""
+        """Estimate the bytes stored in [start, end), from the SST files whose
+        first key is in it.
+        """
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
     def split_keys_within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
@@ -115,8 +120,9 @@ def _split(brange: BackupRange, sizes: Sizes, piece_size: float) -> Iterator[Bac
 
 
 def _encoded_key(data_key: bytes, is_raw: bool) -> bytes | None:
-    """Convert a file's first data key to a split key as in Region maps; None if it is not a user
-    key.
+    """Convert the first key of an SST file to a split key, encoded like a Region boundary.
+
+    Return None if the key is not a valid user key.
     """
     if not data_key.startswith(DATA_PREFIX):
         return None

@@ -36,9 +36,10 @@ _DELETED_KEYS = "rocksdb.deleted.keys"
 
 
 class Changes(Struct, frozen=True):
-    """The `ranges` to read for a time range, and the `unread` files to leave out of the snapshot.
+    """The key ranges that an incremental backup must read, and the data that it can skip.
 
-    `unchanged` are the other ranges, and `skipped` lists their Regions with the reason.
+    `ranges` may have changed. `unchanged` are the other ranges, and `skipped` lists their Regions
+    with the reason. `unread` are the SST files that can be left out of the store snapshot.
     """
 
     ranges: tuple[BackupRange, ...]
@@ -96,7 +97,9 @@ FindChanges = Callable[[OpenStore, Sequence[BackupRange], int, int], Changes]
 def find_changes_here(
     source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
 ) -> Changes:
-    """Call `find_changes` for a store on this machine."""
+    """Find the SST files and key ranges of a local store that can have commits
+    in the time range.
+    """
     assert isinstance(source, Source)
     return find_changes(source, ranges, start_ts, end_ts)
 

@@ -33,8 +33,9 @@ def check_untracked_ssts(source: Source) -> None:
 
 
 def _lost_records(path: Path, source: Source) -> str:
-    """Describe the file's records that the store is missing; return "" if none, or if it is
-    unreadable.
+    """Describe the records of an untracked SST file that are missing from the store.
+
+    Return "" if no record is known to be missing, or if the file cannot be read.
     """
     trailers: list[int] = []
     try:

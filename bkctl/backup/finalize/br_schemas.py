@@ -45,8 +45,10 @@ _SHOWN = 5
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:
-    """Return whether the backup can contain all TiDB schemas, and so must split
-    its files by table.
+    """Return whether a backup can include table schemas for br, which requires files split by
+    table.
+
+    That is the case for a full API V1 backup that covers all of TiDB's meta keys.
     """
     return kind == "full" and api_version == API_V1 and covers_schemas(covered)
 
@@ -159,12 +161,18 @@ def describe_tables(
     if tables is None:
         return meta, collector.missing
     for statement in collector.statements:
-        notify(f"br restore cannot set a counter this high; after br restore, run: {statement}")
+        notify(
+            "br restore cannot set a table's AUTO_INCREMENT counter to 2^63 or more; after br "
+            f"restore, run: {statement}"
+        )
     return structs.replace(meta, tables=tables, is_txn_kv=False), collector.missing
 
 
 class _SchemaCollector:
-    """A pass over all tables that keeps in memory only the schema data needed for backupmeta."""
+    """A builder of the table schemas and file lists that br expects in backupmeta.
+
+    It processes one table at a time, to limit memory use.
+    """
 
     def __init__(
         self,

@@ -59,10 +59,11 @@ def with_recovery_points(
 
 
 def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
-    """Mark each range whose data could differ in a later store snapshot with the store's current
-    state.
+    """Return the read plan with a digest of the store's state on each key range that may still
+    change.
 
-    A resumed backup keeps the checkpoint of such a range only if the state is unchanged.
+    These are the ranges for which a later store snapshot could return different data. A resumed
+    backup keeps the checkpoint of such a range only if the digest is unchanged.
     """
     scope = job.scope
     end_ts = scope.end_ts
@@ -131,8 +132,10 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
 
 
 def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
-    """Return whether this machine's clock is so far behind a store that GC may have passed its
+    """Return whether this machine's clock is behind the stores' last write by over the GC life
     time.
+
+    In that case, GC may already have removed the versions at a timestamp taken from this clock.
     """
     if job.knows_gc or job.scope.has_plain_keys:
         return False
@@ -199,8 +202,10 @@ def _recovery_points_by_region(job: Job, read: ReadPlan) -> Mapping[int, int]:
 
 
 def _replica_recovery_point(replica_status: ReplicaStatus) -> int | None:
-    """Return the recovery point of a replica in a single-store backup: 0 if unknown, None if
-    unlimited.
+    """Return the latest timestamp up to which a Region replica has no missing writes.
+
+    Return 0 if nothing can be guaranteed, and None if the replica imposes no limit. This applies to
+    backups of a single store.
     """
     may_have_uncommitted_writes = (
         replica_status.applied_to > replica_status.commit and len(replica_status.voters) > 1

@@ -105,8 +105,9 @@ def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...
 
 
 def capture_lineages(job: Job) -> tuple[StoreLineage, ...]:
-    """Return the state of each local store, from which the next backup
-    determines what was written.
+    """Record the current RocksDB state of each local store, for the next incremental backup.
+
+    That backup compares the state with the store to determine what was written in between.
     """
     if job.scope.is_raw:
         return ()

@@ -62,9 +62,10 @@ def claim_info(
     lineages: Iterable[StoreLineage] = (),
     **facts: object,
 ) -> bytes:
-    """Encode the in-progress marker of a run as JSON: process identity, `facts` and settings.
+    """Return the JSON content of the marker file that shows that a backup is in progress.
 
-    The file lists of `lineages` are omitted, because they can be very long.
+    It holds the identity of this process, `facts`, and the settings that a resumed run must repeat.
+    It also holds the store states in `lineages`, without their file lists, which can be very long.
     """
     stores = [
         {"store_id": each.store_id, "lineage": replace(each.lineage, files={}).to_json_dict()}
@@ -254,7 +255,9 @@ def _started_at(claim: bytes | None) -> float:
 
 
 def _state_at(ranges: Sequence[BackupRange], span: Span) -> tuple[int, ...]:
-    """Return the store state (`as_of`) of the planned range in which `span` starts."""
+    """Return the store state (`as_of`) recorded for the planned key range that contains `span`'s
+    start.
+    """
     number = bisect_right(ranges, span[0], key=lambda brange: brange.data_start_key) - 1
     return ranges[number].as_of
 

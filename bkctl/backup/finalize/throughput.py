@@ -20,7 +20,10 @@ _MOST_SLOW = 10
 
 
 class PaceNotes(Listener):
-    """A listener that records throughput; `clock` returns monotonic seconds."""
+    """A progress listener that records a backup's throughput over time and its slowest key ranges.
+
+    `clock` returns monotonic seconds.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._started_at = clock, clock()

@@ -30,10 +30,12 @@ from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 
 
 class BackupIdentity(Struct, frozen=True):
-    """The data that a backup is of: a store of a cluster (0 if unknown), and a range of raw keys.
+    """The attributes that identify which data a backup contains: cluster, store, mode and key
+    range.
 
-    `mode` is txn or raw, and `cf` is the column family of RawKV data. `key_check` identifies the
-    encryption key. It and `api_version` must be the same throughout a chain.
+    An ID is 0 if it is unknown. `mode` is txn or raw, and `cf` is the column family of RawKV data.
+    `key_check` identifies the encryption key. `key_check` and `api_version` must be the same
+    throughout a backup chain.
     """
 
     store_id: int
@@ -51,14 +53,18 @@ class BackupIdentity(Struct, frozen=True):
 
 
 class Base(Struct, frozen=True):
-    """The base backup `name`, or an empty name for a full backup. `note` explains the choice.
+    """The earlier backup that an incremental backup is based on.
 
-    The base ends at `start_ts` and depends on the backups in `chain`. It covers the raw user keys
-    `covered_keys`, with the recovery points `through`. For the subset `eligible_keys`, commit
-    timestamps identify all later changes; the other keys are compared with the base, and
-    `comparison_reason` gives the reason. `sums` are the digests of its key ranges, and `contents`
-    those of RawKV data without timestamps. Without a base, `reached` is a timestamp that earlier
-    backups prove the cluster has passed. `sha256` is the hash of the base's backupmeta.
+    `name` is empty if a full backup is taken instead, and `note` explains the choice. The base ends
+    at `start_ts` and depends on the backups in `chain`. `sha256` is the hash of its backupmeta.
+
+    The base covers the raw user keys `covered_keys`, with the recovery points `through`. For the
+    subset `eligible_keys`, commit timestamps identify all later changes. The other keys are
+    compared with the base, for the reason in `comparison_reason`.
+
+    `sums` are the digests of the base's key ranges, and `contents` are those of RawKV data without
+    timestamps. Without a base, `reached` is a timestamp that earlier backups prove the cluster has
+    passed.
     """
 
     start_ts: int
@@ -77,8 +83,9 @@ class Base(Struct, frozen=True):
 
     @property
     def unchecked(self) -> KeySet:
-        """The keys whose timestamps are trusted without a check, because there
-        is no chain to read.
+        """The keys whose changes are found by commit timestamp alone, without any check.
+
+        These are all keys if there is no base backup to check against, and no keys otherwise.
         """
         return NO_KEYS if self.name else ALL_KEYS
 
@@ -196,8 +203,9 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
 
 
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
-    """Copy that timestamp into `base`. GC may have removed the commits that
-    prove it in the store.
+    """Return `base` with the latest timestamp that the backups in `same` prove the cluster passed.
+
+    The store itself may no longer prove this, because GC can remove the newest commits.
     """
     latest = max(same, key=_reached)
     lineages = load_chain(storage, [latest]).links[0].lineages
@@ -232,7 +240,7 @@ def _create_base(
 
 
 def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) -> KeySet:
-    """Return the keys of a chain that a new incremental backup can build on."""
+    """Return the keys for which a backup chain can be the base of a new incremental backup."""
     window = KeySet.of([subject.window])
     if not subject.has_plain_keys:
         # Keys are compared with the base if timestamps are not enough.
@@ -243,10 +251,12 @@ def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) 
 def find_base_of_window(
     storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool
 ) -> Base:
-    """Return the base for an explicit `start_ts`: the complete backup that ends at that timestamp.
+    """Find the base of an incremental backup with an explicit start: the backup ending at
+    `start_ts`.
 
-    A relative time (`by_clock`) rarely equals the end of a backup, so the newest backup that ends
-    before it is used. If there is no such backup, the result has no name.
+    If the start was specified as a relative time (`by_clock`), it rarely equals the end of a
+    backup, so the newest backup that ends before it is used. If there is no such backup, the result
+    has an empty name.
     """
     catalog = _read_catalog(storage)
     candidates = [
@@ -332,7 +342,10 @@ def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
 
 
 def _describe_other_encryption(catalog: Catalog, subject: BackupIdentity) -> str:
-    """Return a phrase for the message if the existing backups use another encryption key."""
+    """Return " with this encryption" if a complete backup uses another encryption key, or "".
+
+    The text qualifies the message that there is no earlier backup.
+    """
     keys = {backup.facts.key_check for backup in catalog.backups if backup.is_whole}
     return " with this encryption" if keys - {subject.key_check} else ""
 
@@ -358,10 +371,10 @@ def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | No
             f"is store {subject.store_id} of cluster {subject.cluster_id}"
         )
     if subject.cf and (facts.cf or "default") != subject.cf:
-        return f"is of column family {facts.cf or 'default'}, and this one of {subject.cf}"
+        return f"is of column family {facts.cf or 'default'}, and this backup is of {subject.cf}"
     if facts.api_version is not None and facts.api_version != subject.api_version:
         return (
-            f"is of API {API_NAMES.get(facts.api_version, '?')}, and this store of API "
+            f"is of API {API_NAMES.get(facts.api_version, '?')}, and this store uses API "
             f"{API_NAMES[subject.api_version]}"
         )
     if facts.window is None:

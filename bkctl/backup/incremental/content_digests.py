@@ -50,9 +50,10 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
 def cut_by_contents(
     ranges: Iterable[BackupRange], contents: Sequence[Content]
 ) -> Iterator[BackupRange]:
-    """Split and join `ranges` to match the key ranges of `contents`, and attach their digests.
+    """Realign key ranges with the base backup's content digests, so that each can be compared.
 
-    `ranges` are unencoded keys of one store snapshot. Both arguments must be in key order.
+    The `ranges` are split and joined to match the key ranges of `contents`, and get their digests.
+    They must belong to one store snapshot, and both arguments must be in key order.
     """
     for run in _group_adjacent(ranges):
         at: bytes | None = run[0].start_key
@@ -71,9 +72,11 @@ def cut_by_contents(
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Split the ranges that need a comparison at the boundaries of the base's digests.
+    """Split the key ranges that must be compared with the base backup to match its digests
+    (`sums`).
 
-    `ranges` are of one store snapshot. Other ranges are unchanged, and the result is in key order.
+    Other ranges are returned unchanged. All `ranges` must belong to one store snapshot. The result
+    is in key order.
     """
     ranges = list(ranges)
     encoded = [

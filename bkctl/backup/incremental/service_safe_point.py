@@ -74,10 +74,12 @@ class GcHold:
     def begin(
         self, cluster_id: int, start_ts: int, end_ts: int, *, may_compare: bool = False
     ) -> bool:
-        """Set the service GC safe point for a time range, after the store snapshot is taken.
+        """Set a service GC safe point in PD to protect the backup's time range from GC.
 
-        Return whether it protects the range from `start_ts` on. If GC has passed `start_ts` and
-        `may_compare` is true, only `end_ts` is protected. Repeated calls return the first result.
+        Call this after the store snapshot is taken. Return whether the versions from `start_ts` on
+        are protected. If GC has passed `start_ts` and `may_compare` is true, only `end_ts` is
+        protected. Repeated calls return the first result.
+
         Raise UsageError if GC has passed a required timestamp, or if PD belongs to another cluster.
         """
         if self._pd is not None:

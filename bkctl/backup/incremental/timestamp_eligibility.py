@@ -49,8 +49,10 @@ _MAX_SEPARATE_SPANS = 1000
 
 
 class TimestampEligibility(Struct, frozen=True):
-    """The raw user keys whose changes timestamps can detect, and the reason why others are
-    excluded.
+    """The keys whose changes an incremental backup can find by commit timestamp alone.
+
+    `keys` are raw user keys. `reason` explains why the other keys must be compared with the base
+    backup.
     """
 
     keys: KeySet
@@ -97,8 +99,10 @@ def find_timestamp_eligible_keys(base: Base, stores: Stores, gc_risk: str) -> Ti
 
 
 def _find_backdated_keys(source: Source, base_lineage: Lineage, start_ts: int) -> KeySet | None:
-    """Return the keys that may have changed without a commit after `start_ts`,
-    or None if unknown.
+    """Return the keys that may have changed since the base backup without a commit after
+    `start_ts`.
+
+    Imports and RocksDB deletes cause such changes. Return None if the keys cannot be determined.
     """
     files = [file for file in source.live_files() if file.family == FAMILY]
     old_files = [file for file in files if base_lineage.files.get(file.number) == file.size]
@@ -142,8 +146,9 @@ def _has_range_deletions(source: Source, file: LiveFile) -> bool:
 
 
 def capture_lineage(source: Source) -> Lineage:
-    """Return the store state that the next backup needs to verify that the store's history
-    continues.
+    """Record a store's SST files and newest record, for the next incremental backup.
+
+    That backup uses them to check that the store was not replaced or rewritten in between.
     """
     base_lineage = source.lineage
     files_from_wal = [
@@ -163,10 +168,10 @@ def capture_lineage(source: Source) -> Lineage:
 
 
 def was_replaced_with_older_copy(source: Source, base_lineage: Lineage) -> bool:
-    """Return whether the store was definitely replaced with a copy older than `base_lineage`.
+    """Return whether the store was definitely replaced with an older copy of itself.
 
-    This is detected even if the copy has been written to since. The lineage's file list is not
-    needed.
+    `base_lineage` is the store's state as an earlier run recorded it; its file list may be empty. A
+    replacement is detected even if the copy has been written to since.
     """
     current, newest = source.lineage, base_lineage.newest or Newest()
     if current.last_sequence < base_lineage.last_sequence:
@@ -206,7 +211,10 @@ def _read_record_batches(source: Source, file: LiveFile) -> Iterator[Columns]:
 
 
 def _find_by_sequence(columns: Columns, sequence: int) -> Newest | None:
-    """Return the sequence number and key CRC of the batch's record with `sequence`, or None."""
+    """Find the record with a RocksDB sequence number in a batch of SST records.
+
+    Return its sequence number and the CRC of its key, or None if the batch has no such record.
+    """
     rows = (_sequence_numbers(columns) == sequence).nonzero()[0]
     return Newest(sequence, zlib.crc32(columns.keys[int(rows[0])])) if len(rows) else None
 
@@ -217,8 +225,11 @@ def _sequence_numbers(columns: Columns) -> U64:
 
 
 def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
-    """Yield the keys written after `base_sequence` that are not versions committed after
-    `start_ts`.
+    """Yield the keys in a batch of SST records whose changes a scan by commit timestamp would miss.
+
+    These were written after the RocksDB sequence number `base_sequence`, and are either RocksDB
+    deletes or versions committed at or before `start_ts`. Each key is yielded as a (key, key)
+    range.
     """
     value_kind = 1
     sequences = _sequence_numbers(columns)

@@ -45,11 +45,11 @@ class RunContext(Struct, frozen=True):
 
 
 class Job(Struct, frozen=True):
-    """A backup whose scope and name are fixed; `start_time` is its start time in Unix seconds.
+    """One backup that is about to run, with its stores, destination, name and time range decided.
 
-    With `resumes`, the incomplete backup of that name is resumed. With `reads_all`, an incremental
-    backup also reads the ranges that cannot have changed. `knows_gc` means that the GC safe point
-    is known not to have passed the end timestamp.
+    `start_time` is in Unix seconds. With `resumes`, the incomplete backup of that name is resumed.
+    With `reads_all`, an incremental backup also reads the ranges that cannot have changed.
+    `knows_gc` means that the GC safe point is known not to have passed the end timestamp.
 
     `store_id` is the store's own ID or the one the user specified, and `base` is the base backup.
     `records` is the backup's subdirectory for checkpoints. `home` lists the Regions of an offline
@@ -122,10 +122,10 @@ class ReadPlan(Struct, frozen=True):
 
 
 class Claimed(Struct, frozen=True):
-    """The backup directory reserved for this run, and the ranges that earlier runs finished in it.
+    """The backup directory reserved for this run, and the key ranges that earlier runs finished.
 
-    `lineages` describe the state of the stores that are read. It is empty if earlier runs finished
-    any range, because the writes since those runs are unknown.
+    `lineages` record the RocksDB state of each store for the next incremental backup. They are
+    omitted if earlier runs finished any range, because the writes since those runs are unknown.
     """
 
     backup_dir: BackupDir

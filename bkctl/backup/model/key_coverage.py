@@ -35,7 +35,11 @@ class Cover(Struct, frozen=True):
 
 
 def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> Cover:
-    """Return which of the `asked` raw user keys the plan covers, in full or since `start_ts`."""
+    """Determine which of the requested keys a backup plan covers, and why it omits the others.
+
+    `asked` are raw user keys. Each covered range is marked as backed up either in full or
+    incrementally since `start_ts`.
+    """
     by_read_mode: dict[tuple[int, bool], list[BackupRange]] = {}
     for brange in (*plan.ranges, *plan.unchanged):
         range_start_ts = 0 if brange.takes_all else start_ts
@@ -139,7 +143,11 @@ def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[Un
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Yield each range, its encoded keys, and the encoded ranges of `keys` that may overlap it."""
+    """Pair each backup range with those ranges of `keys` that may overlap it.
+
+    Yield (backup range, its own keys, the nearby `keys`), with both key sets encoded like Region
+    boundaries.
+    """
     known = [_encoded(each, is_raw) for each in keys.ranges]
     starts = [each.start_key for each in known]
     for brange in ranges:
@@ -190,10 +198,10 @@ _Place = tuple[bool, bytes]
 def assign_keys_to_ranges(
     keys: KeySet, ranges: Sequence[KeyRange]
 ) -> Iterator[tuple[KeyRange, int]]:
-    """Yield the pieces of `keys` within `ranges`, each with the index of the first range containing
-    it.
+    """Assign each of `keys` to the first of the possibly overlapping `ranges` that contains it.
 
-    The pieces are in key order. An empty end key means infinity; empty ranges are ignored.
+    Yield (key range, index in `ranges`) in key order. Keys outside all `ranges` are omitted. An
+    empty end key means infinity.
     """
     parts = iter(keys.ranges)
     part = next(parts, None)

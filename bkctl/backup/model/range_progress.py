@@ -68,7 +68,7 @@ def covers(ranges: Sequence[BackupRange], span: Span) -> bool:
 
 
 def subtract_spans(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]:
-    """Yield the pieces of `ranges` that no span covers.
+    """Yield what remains of the key `ranges` after the keys in `spans` are removed.
 
     `ranges` must be in key order, and `spans` must not overlap each other.
     """

@@ -49,8 +49,10 @@ class Scope(Struct, frozen=True):
         return structs.replace(self, api_version=api_version, start_key=start, end_key=end)
 
     def checked_of(self, api_version: int, store: Path) -> Scope:
-        """Return `of_version`'s result; raise UsageError if the store's data does not support
-        `start_ts`.
+        """Return this scope adjusted to a store's API version, after checking that the store
+        supports it.
+
+        Raise UsageError if `start_ts` is set for RawKV data that has no timestamps.
         """
         if self.is_raw and api_version != API_V2 and self.start_ts:
             raise UsageError(
@@ -62,14 +64,14 @@ class Scope(Struct, frozen=True):
 
     @property
     def kind(self) -> str:
-        """`raw`, `full` or `incr`, as in backup names."""
+        """The kind of backup, as it appears in backup names: `raw`, `full` or `incr`."""
         if self.start_ts > 0:
             return "incr"
         return "raw" if self.is_raw else "full"
 
     @property
     def mode(self) -> str:
-        """`raw` or `txn`, as in reports."""
+        """The kind of data, as it appears in reports: `raw` for RawKV, `txn` for transactional."""
         return "raw" if self.is_raw else "txn"
 
     @property

@@ -46,8 +46,10 @@ class Gathered(Struct, frozen=True):
 
 
 def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys: bool) -> Gathered:
-    """Match each planned range with the checkpoints of its per-store backup,
-    and return the totals.
+    """Combine the checkpoints of all per-store backups into the result of the entire backup.
+
+    The result lists the SST files of the finished key ranges, and the ranges that are still
+    missing.
     """
     chosen = quorum.regions
     refused = tuple(
@@ -81,7 +83,10 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
 
 
 class _StoreProgress:
-    """The progress of one per-store backup on the ranges for which its replica is selected."""
+    """The key ranges that one per-store backup has finished, and those that it still must back up.
+
+    Only Regions whose selected replica is on that store are considered.
+    """
 
     def __init__(
         self,

@@ -77,10 +77,10 @@ def take_store_backup(
     notify: Callable[[str], None] = lambda message: None,
     timeout: Timeout | None = None,
 ) -> PartOutcome:
-    """Run one store's share of the backup that `request` describes, and return the outcome.
+    """Back up one store as its share of a multi-machine backup (`--part`), and return the outcome.
 
-    With `timeout`, wait for other stores to record their states. Ranges that fail on transaction
-    locks are retried from a new store snapshot with `request.wait_locks`, or after
+    With `timeout`, wait for the other stores to record their Raft states. Key ranges that fail on
+    transaction locks are retried from a new store snapshot if `request.wait_locks` is set, or after
     `request.cluster` has resolved the locks. Raise the same errors as `take_backup`.
     """
     check_request(request)
@@ -154,7 +154,7 @@ def check_past(end_ts: int, now_ms: float) -> None:
     if physical_ms(end_ts) > now_ms:
         raise UsageError(
             f"--end-ts {end_ts} ({format_ts(end_ts)}) is in the future by this machine's clock, "
-            "so writes up to that time would be missing; run --part after that time"
+            "so writes up to that time would be missing; run bkctl backup --part after that time"
         )
 
 
@@ -331,8 +331,8 @@ def _describe_remaining_work(quorum: Quorum, state: PartState) -> Iterator[str]:
         )
     for store_id in quorum.behind:
         yield (
-            f"store {store_id} must run --part again: more of its Raft log is now known to be "
-            "committed"
+            f"store {store_id} must run bkctl backup --part again: more of its Raft log is now "
+            "known to be committed"
         )
     missing = quorum.missing()
     if missing and chosen.refused:

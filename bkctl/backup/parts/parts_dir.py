@@ -37,12 +37,15 @@ _MAX_REPORT_BYTES = 1 << 28
 
 
 class PartsFolder:
-    """The files of one backup's per-store backups. Methods raise StorageError
-    if the storage fails.
+    """Access to the state files, locks, reports and checkpoints of the stores in a `--part` backup.
+
+    Methods raise StorageError if the storage fails.
     """
 
     def __init__(self, storage: Storage, name: str) -> None:
-        """Raise UsageError for an invalid backup name; the storage is not accessed."""
+        """Refer to backup `name` without accessing the storage; raise
+        UsageError if it is invalid.
+        """
         self.storage, self.name = storage, name
         self.backup_dir = BackupDir(storage, name)
         self._read: dict[int, tuple[bytes, PartState]] = {}
@@ -103,8 +106,10 @@ class PartsFolder:
     def lock(
         self, store_id: int, command: str, notify: Callable[[str], None], wait: float = 0.0
     ) -> contextlib.AbstractContextManager[RepositoryLock]:
-        """Return a context manager that locks one store's per-store backup; see
-        `repository_lock`.
+        """Return a context manager that keeps other runs from backing up the same store into this
+        backup.
+
+        It waits up to `wait` seconds if another run holds the lock.
         """
         what = f"the part of store {store_id} of backup {self.name}"
         of = Lockable(self._object(f"store-{store_id}.lock"), what)

@@ -25,11 +25,11 @@ from bkctl.repository.catalog.file_stats import parse_origin
 
 
 class Quorum(Struct, frozen=True, dict=True):
-    """The recorded store states, sorted by store ID, and the replica selection that follows from
-    them.
+    """The Raft states that the stores of a `--part` backup recorded, used to select Region
+    replicas.
 
-    With `allow_minority`, the newest Raft log is used even if fewer than a majority of voters have
-    recorded their states.
+    `states` are sorted by store ID. With `allow_minority`, the newest Raft log is used even if
+    fewer than a majority of a Region's voters have recorded their states.
     """
 
     states: tuple[PartState, ...]
@@ -93,8 +93,12 @@ class Quorum(Struct, frozen=True, dict=True):
         return int.from_bytes(digest.digest()[:8], "big")
 
     def accepts(self, record: FinishedRange, state: PartState, region_id: int) -> bool:
-        """Return whether a checkpoint matches the replica's state and its inferred locks are still
-        valid.
+        """Return whether a checkpoint of a Region can still be used for the store with this
+        `state`.
+
+        It must have been read from that store while the replica was in the same Raft state. If it
+        inferred the outcome of a transaction, the same replicas must still be selected for all
+        Regions.
         """
         as_of = state.as_of(region_id)
         if any(_store_of(file) != state.store_id for file in record.files):
@@ -106,8 +110,10 @@ class Quorum(Struct, frozen=True, dict=True):
         return self.is_dead and record.as_of[len(as_of) :] == (self.mark,)
 
     def home_of(self, store_id: int) -> ClusterRegions:
-        """Return the Regions whose replica on this store equals the selected one, with store index
-        0.
+        """Return the Regions in which a store can look up transaction status on its own.
+
+        These are the Regions whose replica on that store is identical to the selected replica. In
+        the result, all of them refer to store index 0.
         """
         own = self.states[self.number_of(store_id)]
         alike = {
@@ -124,10 +130,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return [state.store_id for state in self.states].index(store_id)
 
     def decided_of(self, store_id: int) -> dict[int, int]:
-        """Map Region ID to conf_ver for the Regions whose entire Raft log the store must now apply.
+        """Return the Regions whose entire Raft log the store must now apply, because it is
+        committed.
 
-        Regions whose log the store has fully applied, or already knows to be committed, are
-        omitted.
+        The result maps each Region ID to the conf_ver of the peers that prove this. Regions whose
+        log the store has fully applied, or already knows to be committed, are omitted.
         """
         return self._open.get(store_id, {})
 
@@ -176,8 +183,9 @@ class Quorum(Struct, frozen=True, dict=True):
         )
 
     def missing(self) -> tuple[int, ...]:
-        """Return the IDs of the stores without a recorded state that vote in a Region without a
-        quorum.
+        """Return the IDs of the stores that are missing from the Raft quorum of some Region.
+
+        These stores are voters of a Region without a quorum, and have not recorded their state yet.
         """
         recorded = {state.store_id for state in self.states}
         return tuple(

@@ -51,11 +51,10 @@ class Joined(Struct, frozen=True):
 
 
 class Joining:
-    """A `bkctl.cluster.stores.Elect` callback, called once the store snapshot and Raft log are
-    open.
+    """A callback that registers a store in a `--part` backup and selects its Region replicas.
 
-    Its locks are released when `held` closes. `start_time` is a time before the snapshot, in Unix
-    seconds.
+    It is called once the store snapshot and the Raft log are open. The locks that it takes are
+    released when `held` closes. `start_time` is a time before the snapshot, in Unix seconds.
     """
 
     def __init__(
@@ -109,7 +108,12 @@ class Joining:
         candidate.finish()
 
     def joined(self, api_version: int) -> Joined:
-        """Return the result of registration, updated with the store's configured `api_version`."""
+        """Return the scope, base backup and selected replicas with which the store joined the
+        backup.
+
+        If the store's configured `api_version` differs from the recorded one, its state is recorded
+        again.
+        """
         assert self._joined is not None
         assert self._quorum is not None
         scope, base, records = self._joined
@@ -132,7 +136,7 @@ class Joining:
             raise UsageError(
                 f"--end-ts {end_ts} ({format_ts(end_ts)}) is less than {CLOCK_SKEW_MS // 1000} s "
                 f"ago, and {source.path} is in use, so commits up to that time may still be in "
-                "flight; run --part later, or specify an earlier --end-ts"
+                "flight; run bkctl backup --part later, or specify an earlier --end-ts"
             )
 
     def _join(self, ident: StoreIdent, source: RaftSource) -> tuple[Scope, Base, _StateFiles]:
@@ -263,7 +267,8 @@ def refuse_older_copy(before: PartState, state: PartState, folder: PartsFolder) 
         what = replica_status.trouble
         if not what and _end(replica_status) < _end(other):
             what = (
-                "its Raft log of region {} ends at term {}, index {}, and not at term {}, index {}"
+                "its Raft log of region {} ends at term {}, index {}, and not at term {}, index "
+                "{} as recorded before"
             )
             what = what.format(replica_status.region_id, *_end(replica_status), *_end(other))
         if what:

@@ -32,7 +32,7 @@ Make = Callable[[tuple[ReplicaStatus, ...], Mapping[int, int]], PartState]
 
 
 class PartStateStore(Protocol):
-    """The place where the per-store backups of one backup record their states."""
+    """An interface through which the stores of a `--part` backup exchange their Raft states."""
 
     def others(self) -> Sequence[PartState]:
         """Return the states that the other stores have recorded."""
@@ -52,11 +52,11 @@ def run_replica_selection(
     *,
     allow_minority: bool,
 ) -> Quorum:
-    """Apply the Raft log and record the store's state until selection is final or `waiting`
-    expires.
+    """Select a replica of each Region in cooperation with the other stores of a `--part` backup.
 
-    Return the latest Quorum. The Raft log of `candidate` must already be read. Raise CancelledError
-    if cancelled.
+    Apply this store's Raft log and record its state repeatedly, until the selection is final or
+    `waiting` expires. Return the selection so far. The Raft log of `candidate` must already be
+    read. Raise CancelledError if the backup is cancelled.
     """
     decided: dict[int, int] = {}
     found = _each_once(candidate.apply({}))
@@ -80,7 +80,10 @@ def run_replica_selection(
 
 
 class Waiting:
-    """The deadline for waiting for other stores; without a timeout there is no waiting."""
+    """A timer that limits how long a `--part` backup waits for other stores to record their states.
+
+    Without a timeout, the backup does not wait.
+    """
 
     def __init__(
         self, timeout: Timeout | None, is_cancelled: Callable[[], bool] = lambda: False

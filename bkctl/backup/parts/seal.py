@@ -49,10 +49,10 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 
 _LOCK_ADVICE = (
-    "; run --part for that store again after the lock's transaction has ended, or back up all "
-    "stores with an earlier --end-ts; if the cluster is offline, back up the stores together on "
-    "one machine (bkctl backup --db A --db B --resolve-locks), where the transaction's status "
-    "can be looked up"
+    "; run bkctl backup --part for that store again after the lock's transaction has ended, or "
+    "back up all stores with an earlier --end-ts; if the cluster is offline, back up the stores "
+    "together on one machine (bkctl backup --db A --db B --resolve-locks), where the "
+    "transaction's status can be looked up"
 )
 
 
@@ -60,8 +60,10 @@ _NO_BASE = Base(0, "", "")
 
 
 class SealOutcome(Struct, frozen=True):
-    """The result of sealing: the report (`ok` if finalized), and the commands that remain to be
-    run.
+    """The result of `bkctl seal`, which combines per-store backups into one finalized backup.
+
+    The report's status is `ok` if the backup was finalized. Otherwise `remedies` lists the commands
+    that the user must run first.
     """
 
     report: Report
@@ -69,7 +71,9 @@ class SealOutcome(Struct, frozen=True):
 
 
 class _Problems(Struct):
-    """The errors found while sealing, and at most one remedy per store."""
+    """The errors that prevent finalizing a `--part` backup, and the command to
+    run for each store.
+    """
 
     errors: list[RangeError] = field(default_factory=list)
     remedies: dict[int, str] = field(default_factory=dict)
@@ -149,7 +153,9 @@ class _Sealing:
             try:
                 state = self._folder.read_state(store_id)
             except CorruptionError as e:
-                self._problems.add(f"{e}; run --part for that store again", "corruption")
+                self._problems.add(
+                    f"{e}; run bkctl backup --part for that store again", "corruption"
+                )
                 self._problems.remedies[store_id] = self._first_run_command(store_id)
                 continue
             if state is None:
@@ -232,7 +238,8 @@ class _Sealing:
             if quorum.choices[brange.region.id].lacking:
                 message = (
                     f"{quorum.choices[brange.region.id].lacking}: without a Raft quorum, the "
-                    "acknowledged writes are unknown; run --part for the missing stores too"
+                    "acknowledged writes are unknown; run bkctl backup --part for the missing "
+                    "stores too"
                 )
             self._add(
                 brange.region.id, (brange.raw_start_key, brange.raw_end_key), why.kind, message
@@ -242,8 +249,8 @@ class _Sealing:
         names = [file.name for file in gathered.result.files]
         if len(set(names)) < len(names):
             self._problems.add(
-                "two ranges refer to the same file; back up the stores again with a "
-                "different --name"
+                "the backup's checkpoints are inconsistent: two ranges refer to the same file; "
+                "back up the stores again with a different --name"
             )
         reports: dict[int, Report | None] = {}
         for brange in gathered.left:
@@ -336,8 +343,9 @@ class _Sealing:
     def _recovery_points_of_store(
         self, state: PartState, own: KeySet
     ) -> Iterator[tuple[int, KeySet]]:
-        """Yield (recovery point, keys) for a store's `own` keys; 0 for keys
-        that its report omits.
+        """Yield the recovery points that a store reported for its `own` keys, as (timestamp, keys).
+
+        Keys that the store's report omits get timestamp 0, which means that nothing is guaranteed.
         """
         report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}

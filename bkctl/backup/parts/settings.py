@@ -93,7 +93,7 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
 def _parse(settings: dict[str, Any]) -> PartSettings:
     found = convert({**settings, "all": settings}, PartSettings)
     if max(len(found.start_key), len(found.end_key)) > _MAX_KEY:
-        raise ValueError("the start key or end key is too long")
+        raise ValueError("the backup's start key or end key is too long")
     if found.start_ts > found.end_ts or b"" < found.end_key <= found.start_key:
-        raise ValueError("the time range or key range is empty")
+        raise ValueError("the backup's time range or key range is empty")
     return found

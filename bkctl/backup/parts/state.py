@@ -122,7 +122,7 @@ class PartState(Struct, frozen=True):
 
 
 class _Region(ReplicaStatus, frozen=True, kw_only=True):
-    """A Region's entry in the state file, after `_shaped` has parsed its lists of numbers."""
+    """The Raft state of one Region replica, as it is stored in a store's state file."""
 
     region_id: Count = field(name="id")
     state: Literal["normal", "applying", "tombstone", "merging", "unavailable", "absent", "unknown"]
@@ -185,7 +185,8 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         )
     if document.api_version not in API_NAMES:
         raise CorruptionError(
-            f"{where}: unknown API version {document.api_version} in the state file"
+            f"{where}: unknown API version {document.api_version} in the state file; the file is "
+            "corrupt or was written by a newer bkctl"
         )
     regions = {region.region_id: region for region in document.regions}
     return PartState(
@@ -230,8 +231,9 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
 
 
 def _shaped(entry: Any) -> Any:
-    """Parse the lists of numbers in a Region entry, which are stored as strings
-    for faster reading.
+    """Return a Region's entry of a state file with its voters, peers and merge target parsed.
+
+    The file stores these lists of numbers as strings, which are faster to read.
     """
     if not isinstance(entry, dict):
         return entry

@@ -46,7 +46,7 @@ class Regions(Struct, frozen=True):
 
 
 class CheckedPlan(Struct, frozen=True):
-    """A plan, together with the ranges that must not be read from their stores.
+    """A backup plan that was checked against the stores, with the key ranges that failed the check.
 
     `notes` tell the user how often the plan was rebuilt, and from which Region metadata.
     """
@@ -60,7 +60,11 @@ class CheckedPlan(Struct, frozen=True):
 def plan_regions(
     regions: Regions, window: tuple[bytes, bytes], store_id: int | None, *, is_raw: bool
 ) -> Plan:
-    """Plan the ranges for a range of raw user keys, assigning each the index of its store."""
+    """Build a backup plan with one key range for each Region to read within `window`.
+
+    `window` is a range of raw user keys. If replicas were selected among several stores, each
+    planned range refers to the store with its Region's selected replica.
+    """
     chosen = regions.chosen
     plan = make_plan(None if chosen else store_id, *window, regions.region_map, is_raw)
     ranges: Iterable[BackupRange] = plan.ranges
@@ -78,11 +82,11 @@ def plan_reads(
     find: FindChanges = find_changes_here,
     lost: Sequence[UncoveredKeys] = (),
 ) -> ReadPlan:
-    """Return the ranges and files to read for a checked plan.
+    """Determine which key ranges and SST files the backup must read from each store.
 
     An incremental backup reads only the ranges that `find` reports as possibly changed since the
-    base. Refused ranges become failures from the start. No records are read for `lost` keys, and
-    lost Regions are not read at all.
+    base backup. Ranges that failed the plan's check are recorded as failures. The `lost` keys,
+    which are unreadable because of corruption, are not read.
     """
     scope, stores, base = job.scope, job.stores, job.base
     regions, plan = found.regions, found.plan
@@ -108,7 +112,8 @@ def plan_reads(
             )
         if compared := sum(brange.is_compared for brange in plan.ranges):
             notes.append(
-                f"{compared} ranges are compared with {base.name}, as {base.comparison_reason}"
+                f"{compared} ranges are compared with {base.name} (the base backup) to find their "
+                f"changes, as {base.comparison_reason}"
             )
     asked = scope.asked
     if scope.keys is not None:

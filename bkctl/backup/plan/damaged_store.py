@@ -72,9 +72,11 @@ def check_salvage(request: BackupRequest, *, is_local: bool) -> None:
 def find_corruption_losses(
     job: Job, found: CheckedPlan, is_cancelled: Callable[[], bool]
 ) -> tuple[CheckedPlan, tuple[UncoveredKeys, ...]]:
-    """With `--skip-damaged`, return the plan and the keys that must be omitted from it.
+    """Find the keys of a corrupt store that a backup with `--skip-damaged` must omit.
 
-    These are the keys of corrupt files, and of Regions whose Raft logs cannot be applied.
+    These are the keys of corrupt files, and of Regions whose Raft logs cannot be applied. Return
+    the plan, in which those Regions no longer count as failures, and the keys. Without
+    `--skip-damaged`, no keys are omitted.
     """
     if not job.request.source.salvages:
         return found, ()
@@ -176,8 +178,9 @@ def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
 
 
 def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
-    """Return a digest of the lost keys as a setting, so that a resumed run must
-    lose the same keys.
+    """Return a backup setting that holds a digest of the keys lost to corruption.
+
+    A resumed run must have the same settings, so it is rejected if other keys are lost by then.
     """
     digest = hashlib.sha256()
     for each in lost:

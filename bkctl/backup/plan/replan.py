@@ -126,8 +126,10 @@ def _wait(wanted: PlanInput) -> None:
 def _by_own_records(
     found: CheckedPlan, stores: Stores, wanted: PlanInput
 ) -> tuple[CheckedPlan, tuple[str, ...]]:
-    """Rebuild the plan from the store's Region metadata where that is safe;
-    return it with notes.
+    """Rebuild a backup plan from the store's own Region metadata where the Region map is outdated.
+
+    Only Regions for which that is provably safe are replaced. Return the plan and notes for the
+    user.
     """
     source = stores.first
     if wanted.store_id is None or wanted.store_id != source.ident.store_id:

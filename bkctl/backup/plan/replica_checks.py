@@ -31,9 +31,10 @@ def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list
 def replica_notes(
     plan: Plan, replica_statuses: Sequence[ReplicaStatus], store_id: int | None
 ) -> tuple[ReplicaNote, ...]:
-    """Return a report note on each replica that the plan reads, once per Region, by start key.
+    """Describe the Raft state of each Region replica that the plan reads, for the backup report.
 
-    Without replica statuses, only learners get a note, because they may be lagging.
+    The notes are in key order. Without replica statuses, only learners get a note, because they may
+    be lagging.
     """
     if not replica_statuses:
         return tuple(
@@ -84,7 +85,9 @@ def _note(replica_status: ReplicaStatus) -> ReplicaNote:
 def chosen_notes(
     plan: Plan, choices: Mapping[int, Choice], sources: Sequence[RecordSource]
 ) -> tuple[ReplicaNote, ...]:
-    """Return a report note on each selected replica that the plan reads."""
+    """Describe, for the backup report, which replica was selected for each
+    planned Region, and why.
+    """
     notes: dict[int, ReplicaNote] = {}
     for brange in plan.ranges:
         choice = choices.get(brange.region.id)

@@ -54,8 +54,10 @@ def stored_safe_point(stores: Stores) -> int | None:
 
 
 def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
-    """Return the GC safe point recorded in the stores; None if there is none or
-    options supply one.
+    """Read the GC safe point from TiDB's data in the stores, unless the request has another source.
+
+    Return None for a RawKV backup, if the request specifies a safe point or sets one in PD, or if
+    the stores record none.
     """
     if scope.is_raw or request.gc_safe_point or request.gc_hold:
         return None

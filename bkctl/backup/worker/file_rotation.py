@@ -29,7 +29,11 @@ from bkctl.tidb.tablecodec import TablePart
 
 
 class RangeFiles:
-    """A writer of one range's entries to SST files; call `finish` or `abandon` to close it."""
+    """A writer that stores the MVCC entries of one key range in a series of backup SST files.
+
+    It starts new files at the size limit and, for br, at each table or index. Call `finish` or
+    `abandon` to close it.
+    """
 
     def __init__(self, task: BackupTask, saver: Saver, backup_range: BackupRange) -> None:
         self._task, self._saver, self._range = task, saver, backup_range
@@ -83,8 +87,9 @@ class RangeFiles:
         self._saver.discard(self._files)
 
     def _append(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append entries of one table or index, starting new files when default CF values fill
-        them.
+        """Write a batch of MVCC entries that belong to one table or index.
+
+        New SST files are started whenever default CF values fill the current ones.
         """
         for segment in batch.segments:
             for entries, values in long_values.of(segment):
@@ -103,7 +108,9 @@ class RangeFiles:
         self._last_key = entries.keys[len(entries) - 1]
 
     def _cut_full(self, first_key: bytes) -> None:
-        """Start new files at the user key of `first_key`, a data key with a timestamp."""
+        """Save the full SST files, and start new ones at the user key within the data key
+        `first_key`.
+        """
         cut_key = decode_data_key(first_key[:-TS_SIZE])
         self._save(self._end_of_part(cut_key))
         self._writer = self._begin(cut_key)

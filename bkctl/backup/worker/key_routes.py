@@ -21,7 +21,9 @@ _Route = tuple[bytes, bytes, int]
 
 
 def encode_routes(ranges: Iterable[BackupRange]) -> Iterator[bytes]:
-    """Yield the lines of the routes file for a plan's ranges."""
+    """Yield the lines of a text file that maps each key range to the index of the store that has
+    it.
+    """
     for start, end, view in _sorted(ranges):
         yield f"{start.hex()},{end.hex()},{view}\n".encode("ascii")
 
@@ -31,7 +33,9 @@ def _sorted(ranges: Iterable[BackupRange]) -> list[_Route]:
 
 
 class Routes:
-    """A lookup table from raw user key to store index."""
+    """A lookup table that finds, for a raw user key, the store with its
+    Region's selected replica.
+    """
 
     def __init__(self, routes: Iterable[_Route]) -> None:
         self._starts: list[bytes] = []
@@ -44,12 +48,12 @@ class Routes:
 
     @classmethod
     def of(cls, ranges: Iterable[BackupRange]) -> Routes:
-        """Build the routes from a plan's ranges."""
+        """Build the key-to-store lookup table from the key ranges of a backup plan."""
         return cls(_sorted(ranges))
 
     @classmethod
     def read(cls, path: Path) -> Routes:
-        """Read the routes from a file written with `encode_routes`."""
+        """Read the key-to-store lookup table from a file written with `encode_routes`."""
         with path.open(encoding="ascii") as file:
             lines = (line.split(",") for line in file)
             return cls((bytes.fromhex(s), bytes.fromhex(e), int(view)) for s, e, view in lines)

@@ -148,7 +148,11 @@ def _record(
     scanned: Sequence[_Scanned],
     saved: Sequence[tuple[int, tuple[BackupFile, ...]]],
 ) -> None:
-    """Write checkpoints for the `saved` ranges to the backup directory; see `Recorder`."""
+    """Write a checkpoint for each key range whose files are saved, so that a resumed run can skip
+    it.
+
+    Each element of `saved` is an index in `scanned` and the files of that range.
+    """
     if storage.discards:
         return
     finished = [
@@ -254,7 +258,10 @@ class JobRun:
         self.tell()
 
     def _scan(self, place: int) -> None:
-        """Scan the range at index `place`; it is reported as done once its files are saved."""
+        """Scan the job's key range at index `place`, and write its backup files.
+
+        The range is reported as done later, once its files are saved.
+        """
         number, brange = self._numbered[place]
         self._emit(RangeStarted(number))
         started_at = time.monotonic()

@@ -32,10 +32,11 @@ DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
 class StoreSnapshotRef(Struct, frozen=True):
-    """A reference to a store snapshot: `db_dir` is opened, and `source` is the path for messages.
+    """The information that a worker process needs to open a store snapshot.
 
-    Locks are resolved in the snapshot `deciding_dir`, which includes all SST files. `place`
-    identifies the remote agent if the snapshot is on another machine.
+    `db_dir` is the RocksDB directory to scan, and `source` is the store's path for messages.
+    Transaction status is looked up in the snapshot `deciding_dir`, which includes all SST files.
+    `place` identifies the remote agent if the snapshot is on another machine.
     """
 
     db_dir: Path
@@ -46,7 +47,10 @@ class StoreSnapshotRef(Struct, frozen=True):
 
 
 class RangeOutput(Protocol):
-    """A writer of one transactional range's files; call `finish` or `abandon` to close it."""
+    """An interface for writing the transactional data of one key range to files.
+
+    Call `finish` or `abandon` to close it.
+    """
 
     @property
     def room(self) -> int:
@@ -136,16 +140,17 @@ class BackupTask(Struct, frozen=True):
 
     @property
     def reused_codec(self) -> str:
-        """The codec of SST blocks that can be copied as they are; empty if no SST files are
-        written.
+        """The compression codec whose SST blocks can be copied to the output without recompression.
+
+        It is empty if the task writes no SST files.
         """
         return self.compression.reused_codec
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:
-        """Return a custom output for transactional range `number`, or None to write backup SST
+        """Return a writer that stores a transactional key range in another format than backup SST
         files.
 
-        Subclasses override this.
+        This default returns None, which selects backup SST files. Subclasses override it.
         """
         return None
 
@@ -157,8 +162,9 @@ class BackupTask(Struct, frozen=True):
         saver: Saver,
         advance: Callable[[int, int], None],
     ) -> list[PendingFile] | None:
-        """Write a RawKV range in a custom format and return its files, or None to write backup
-        files.
+        """Write a RawKV key range in another format than backup SST files, and return the files.
+
+        This default returns None, which selects backup SST files. Subclasses override it.
         """
         return None
 
@@ -203,11 +209,10 @@ class RangeAdvanced(Struct, frozen=True):
 
 
 class RangeDone(Struct, frozen=True):
-    """The event that a range is saved; `files` is empty if it has no visible data or
-    `is_unchanged`.
+    """A worker's report that a key range is backed up and its files are saved.
 
-    `content` is the digest of its visible keys (`bkctl.mvcc.entries.key_digest`), or empty if
-    unknown.
+    `files` is empty if the range has no visible data, or if it is unchanged since the base backup.
+    `content` is the digest of the range's visible keys, or empty if unknown.
     """
 
     number: int
@@ -219,7 +224,10 @@ class RangeDone(Struct, frozen=True):
 
 
 class RangeFailed(Struct, frozen=True):
-    """A range could not be backed up; see `bkctl.backup.dispatch.range_failure.RangeFailure`."""
+    """A worker's report that a key range could not be backed up, with the error's kind and message.
+
+    `raw_key` is the user key that caused the failure, if it is known.
+    """
 
     number: int
     kind: str

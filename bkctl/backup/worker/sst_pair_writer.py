@@ -69,8 +69,10 @@ class FamilyFile:
         self._sst.write_columns(keys, values)
 
     def bounded(self, end_key: bytes) -> bytes:
-        """Return `end_key` or, if it is empty (unbounded), a substitute that is
-        after the last key.
+        """Return the end key to record for this SST file in the backup metadata.
+
+        This is `end_key`, unless that is empty (unbounded). In that case, a key after the file's
+        last key is returned.
         """
         if end_key or self._sst is None:
             return end_key
@@ -80,8 +82,10 @@ class FamilyFile:
         )
 
     def save(self, end_key: bytes) -> list[PendingFile]:
-        """Pass the file to the saver with `end_key` as its end; return [] if
-        nothing was written.
+        """Start saving the SST file to the storage, recording `end_key` as the end of its key
+        range.
+
+        Return a list with the pending file, or an empty list if no record was written.
         """
         if self._sst is None:
             return []
@@ -114,7 +118,9 @@ class FamilyFile:
 
 
 class BackupWriter:
-    """A writer of a transactional range's entries, starting at `raw_start_key`."""
+    """A writer of one pair of backup SST files (write CF and default CF), from
+    `raw_start_key` on.
+    """
 
     def __init__(
         self, task: BackupTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
@@ -146,9 +152,10 @@ class BackupWriter:
         return self.room <= 0
 
     def fitting(self, entries: EntrySegment, long_values: ByteStrings) -> int:
-        """Return how many of the entries fit into these files, including the entry that fills them.
+        """Return how many of the MVCC entries to write before the SST files reach their size limit.
 
-        Entries without any default CF values are small, and are never split.
+        The entry that reaches the limit is included. If no entry has a default CF value, the batch
+        is small and all entries are accepted.
         """
         if not len(long_values):
             return len(entries)

@@ -42,10 +42,12 @@ raises to cancel.
 
 
 class BaseChain:
-    """The base backup chain that a worker compares ranges with, opened on first use.
+    """A worker's access to the earlier backups with which an incremental backup compares key
+    ranges.
 
-    A range is first compared by its key digest, and is read a second time if that fails. `credit`
-    rises when a digest matches and falls when it does not; below 0, digests are not tried.
+    The backups are opened on first use. A range is first compared by the digest of its keys, and is
+    read a second time if the digest differs. `credit` rises when a digest matches and falls when it
+    does not. While it is negative, digests are not tried.
     """
 
     def __init__(self, storage: Storage, task: BackupTask) -> None:
@@ -54,9 +56,7 @@ class BaseChain:
         self.credit = 0.0
 
     def records(self) -> ChainRecords:
-        """Return the chain's records, opening them on first use; errors of `ChainRecords`
-        propagate.
-        """
+        """Return a reader for the records of the base backup chain, opening it on first use."""
         if self._records is None:
             task = self._task
             family = task.family if task.is_raw else "write"
@@ -70,7 +70,11 @@ class BaseChain:
 
 
 class Ranges:
-    """The ranges of one job, which are backed up in order and addressed by index (`place`)."""
+    """A scanner that backs up the key ranges of one job in order, sharing scans between adjacent
+    ones.
+
+    Methods identify a range by its index in the job, `place`.
+    """
 
     def __init__(
         self,
@@ -184,10 +188,10 @@ class Ranges:
         return shown.digest() == known
 
     def _holders(self, database: Database, scanner: EntryScanner, brange: BackupRange) -> bytes:
-        """Return a fingerprint of the SST files that hold a range, or b"" if they have later
-        commits.
+        """Return a fingerprint of the write CF SST files that hold a key range.
 
-        With commits after `end_ts`, the same files can show more data in a later backup.
+        Return b"" if the scan saw commits after the backup's end timestamp, because the same files
+        can then show more data in a later backup.
         """
         if scanner.newest_ts > self._task.end_ts:
             return b""

@@ -64,7 +64,7 @@ class _SmallFile(Struct, frozen=True):
 
 
 class UnfinishedFile(Protocol):
-    """A file that is being written; see SstWriter."""
+    """An interface for an output file that is still being written, such as a backup SST file."""
 
     @property
     def plain_bytes(self) -> int:
@@ -102,8 +102,9 @@ class Saver:
 
     @property
     def grown(self) -> Callable[[int], None] | None:
-        """The rate-limiting callback for the bytes that file writers write, or None without a
-        limit.
+        """The callback to which file writers report the bytes that they write, to be rate-limited.
+
+        It is None if there is no rate limit.
         """
         return None if self._bucket is None else self._bucket.take
 
@@ -172,8 +173,11 @@ class Saver:
         ranges: Sequence[Sequence[PendingFile]],
         record: Recorder,
     ) -> PendingRanges:
-        """Wait for the ranges' files in the background, then call `record`; return a future of
-        outcomes.
+        """Wait in the background until the files of several key ranges are saved, then checkpoint
+        them.
+
+        `record` writes the checkpoints. Return a future with one result per range: its saved files,
+        or the error.
         """
         kept, self._kept = self._kept, []
         # The queue is processed in order, so this task never waits for a later one.
