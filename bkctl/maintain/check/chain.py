@@ -17,9 +17,10 @@ from bkctl.storage.base import Storage
 def load_checked_chain(
     storage: Storage, backups: Sequence[BackupSummary], *, verify: bool = True
 ) -> tuple[LoadedChain, list[Finding]]:
-    """Return the backups whose metadata is readable, and the problems of all backups.
+    """Load the metadata of a backup chain, collecting problems instead of raising them.
 
-    Without `verify`, the only problem that is detected is unreadable metadata.
+    Return the backups whose metadata is readable, and the problems found in all backups. Without
+    `verify`, only unreadable metadata is detected.
     """
     findings: dict[str, list[Finding]] = {}
 
@@ -36,7 +37,10 @@ def load_checked_chain(
 
 
 def _check(backup_dir: BackupDir) -> tuple[LoadedBackup | None, list[Finding]]:
-    """Return the backup, and the problems of its backupmeta and of its SST files."""
+    """Load a backup's metadata, and check its consistency and the sizes of its SST files.
+
+    Return the backup (None if its metadata is unreadable) and the problems found.
+    """
     checked = check_metadata(backup_dir)
     stored = checked.stored
     needed = {META_NAME, *(file.name for file in (stored.meta.files if stored else ()))}

@@ -76,7 +76,10 @@ def _pair_key(file: BackupFile, number: int) -> tuple[bytes, bytes, str]:
 
 
 class HashingReader(RandomReader):
-    """A reader that hashes the file as it is read; parts read out of order are read again."""
+    """A file reader that computes the file's SHA-256 as a side effect of reading it.
+
+    Bytes that were skipped or read out of order are read again when the hash is requested.
+    """
 
     def __init__(self, reader: RandomReader) -> None:
         self._reader = reader
@@ -103,9 +106,9 @@ class HashingReader(RandomReader):
 
 
 class PairCheck:
-    """Checks the files of one key range; `run` returns the problems found.
+    """Verifies the SST files of one key range of a backup, such as a write and default CF pair.
 
-    `checked_bytes` counts the stored bytes that were read.
+    `run` returns the problems found. `checked_bytes` counts the stored bytes that were read.
     """
 
     def __init__(

@@ -21,7 +21,7 @@ from bkctl.storage.base import Storage
 
 
 class LogCheck(Struct, frozen=True):
-    """The number of data files that the metadata names, and what is wrong with them."""
+    """The result of checking a br log backup: its number of data files and the problems found."""
 
     files: int
     findings: tuple[Finding, ...]
@@ -29,7 +29,10 @@ class LogCheck(Struct, frozen=True):
 
 
 def check_log_backup(storage: Storage, backup_dir: BackupDir, summary: BackupSummary) -> LogCheck:
-    """Compare the log's metadata with its directory. Raise StorageError."""
+    """Check that each data file of a br log backup exists and has the recorded size.
+
+    Raise StorageError if the storage fails.
+    """
     start_ts, end_ts = summary.facts.start_ts, summary.facts.end_ts
     if start_ts is None or end_ts is None:
         return LogCheck(0, (Finding(META_NAME, None, summary.remark),))
@@ -56,5 +59,8 @@ def check_log_backup(storage: Storage, backup_dir: BackupDir, summary: BackupSum
         "files were checked, but not their contents"
     ]
     if has_migrations:
-        notices.append("the log has migrations, so missing data files cannot be detected")
+        notices.append(
+            "br has applied migrations (such as compaction) to this log backup, which may "
+            "remove data files, so missing data files cannot be detected"
+        )
     return LogCheck(files, tuple(findings), tuple(notices))

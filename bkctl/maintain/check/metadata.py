@@ -32,11 +32,12 @@ _CHUNK = 4 << 20
 
 
 class Description(Struct, frozen=True):
-    """A backup's metadata and the problems found in it; unreadable parts are None.
+    """The result of checking a backup's metadata: the metadata itself and the problems found.
 
-    Backups taken by br have no report, which is not an error. `stored` adds the hash and index
-    files to `meta`. `statistics` are the table statistics files that br writes. `extra_files` are
-    in the directory without being part of the backup, which is not an error either.
+    `meta` and `report` are None if they cannot be read. Backups taken by br have no report, which
+    is not an error. `stored` adds the hash and index files to `meta`. `statistics` are the table
+    statistics files that br writes. `extra_files` are in the directory without being part of the
+    backup, which is not an error either.
     """
 
     meta: BackupMeta | None
@@ -129,7 +130,11 @@ def _check_ranges(meta: BackupMeta) -> Iterator[Finding]:
     for file in meta.files:
         by_family[file.cf].append(file)
         if file.end_key and file.end_key <= file.start_key:
-            yield Finding(file.name, None, "the file's key range ends before it starts")
+            yield Finding(
+                file.name,
+                None,
+                "the file's key range ends before it starts, so backupmeta is corrupt",
+            )
         elif meta.raw_ranges and not any(_covers(raw_range, file) for raw_range in meta.raw_ranges):
             yield Finding(
                 file.name, None, "the file's key range is outside the key ranges of the backup"

@@ -79,7 +79,10 @@ def unmatched_values(
 
 
 class _Gap(Struct, frozen=True):
-    """An unreadable key range `(after, up_to]`; `up_to` is None for the end of the file."""
+    """The key range `(after, up_to]` of corrupt blocks in an SST file.
+
+    `up_to` is None if the range extends to the end of the file.
+    """
 
     after: bytes
     up_to: bytes | None
@@ -95,7 +98,11 @@ _Chunk = tuple[Sequence[bytes], _Gap | None]
 
 
 class _KeyStream:
-    """A cursor over a file's keys that tracks unreadable gaps just before the current key."""
+    """A cursor over the keys of an SST file that skips corrupt blocks.
+
+    `head` is the current key. The cursor remembers the key ranges that it skipped just before
+    `head`.
+    """
 
     def __init__(self, chunks: Iterator[_Chunk]) -> None:
         self._chunks = chunks
@@ -120,12 +127,15 @@ class _KeyStream:
             self.head = next(self._keys, None)
 
     def may_have_lost(self, default_key: bytes) -> bool:
-        """Return whether a missing key before `head` may be in an unreadable gap."""
+        """Return whether a key that was not found may be in a corrupt block just before `head`."""
         return any(gap.may_hold(default_key) for gap in self._gaps)
 
 
 def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chunk]:
-    """Yield a file's keys block by block, with the gap before them."""
+    """Yield the keys of an SST file block by block, skipping corrupt blocks.
+
+    Each item also has the key range of the corrupt blocks just before it, or None.
+    """
     last = b""
     gap_start: bytes | None = None
     try:
@@ -149,7 +159,11 @@ def _key_chunks(open_sst: Callable[[], SstReader], pick: _Pick) -> Iterator[_Chu
 
 
 def _differences(wanted: _KeyStream, present: _KeyStream) -> Iterator[tuple[bytes, bool]]:
-    """Yield each key that only one stream has, and whether that is `wanted`."""
+    """Yield (key, is_wanted) for each key that is in only one of two sorted key streams.
+
+    `is_wanted` is True if the key is in `wanted`. Keys that may be in a corrupt block of the other
+    stream are skipped.
+    """
     while (want := wanted.head) is not None or present.head is not None:
         have = present.head
         if want == have:

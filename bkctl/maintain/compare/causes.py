@@ -6,10 +6,11 @@ from enum import Enum
 
 
 class DifferenceCause(str, Enum):
-    """Why a key differs; the causes from `changed_since` on need not be a fault of the backups.
+    """The reason why a key differs between a backup chain and the store it is compared with.
 
-    For `gone` and `gone_uncommitted` the store has no trace of the key. The GC safe point decides
-    whether it was deleted after the backup, or differs for one of the earlier causes.
+    `changed_since` and the causes after it need not be a fault of the backups. `gone` and
+    `gone_uncommitted` mean that the store has no version of the key. They are provisional: the GC
+    safe point decides whether the key was deleted after the backup, or is a real difference.
     """
 
     COLLECTED = "collected"

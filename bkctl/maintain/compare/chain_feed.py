@@ -27,9 +27,10 @@ _Newest = dict[bytes, tuple[int, bytes, bytes]]
 
 
 class ChainFeed(BackupFeed):
-    """The merged records of several backups, which are passed oldest first.
+    """A sorted stream with the newest record of each key in a backup chain.
 
-    `suffix` is the length of the timestamp at the end of each key.
+    The backups are passed oldest first. `suffix` is the length of the timestamp at the end of each
+    key.
     """
 
     def __init__(
@@ -39,7 +40,10 @@ class ChainFeed(BackupFeed):
         suffix: int,
         shows: Callable[[bytes], bool],
     ) -> None:
-        """Merge the streams; `shows` returns whether a record's value is visible to a reader."""
+        """Merge one stream of records and one stream of default CF values per backup.
+
+        `shows` returns whether a record is visible to a reader, that is, not deleted or expired.
+        """
         self._layers = [Feed(chunks, suffix) for chunks in records]
         self._long_layers = [Feed(chunks, TS_SIZE) for chunks in long_values]
         self._shows = shows
@@ -68,7 +72,7 @@ class ChainFeed(BackupFeed):
     def newest(self, user_key: bytes) -> Record | None:
         """Return a key's newest record, even if it is a delete, or None if no backup has the key.
 
-        The key must have been passed by `take`, and not yet by `forget`.
+        Call this after `take` has consumed the key, and before `forget` releases it.
         """
         found = self._find(user_key)
         return None if found is None else (found[1], found[2])

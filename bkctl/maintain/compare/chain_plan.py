@@ -163,8 +163,10 @@ def _start_of(file: BackupFile) -> bytes:
 
 
 def _doubts(chain: Chain) -> Iterator[UncertainCommits]:
-    """Yield the keys of Regions that were backed up without a quorum or with
-    uncommitted entries.
+    """Yield the key ranges in which a backup of the chain may have missing or extra commits.
+
+    These are the Regions that were backed up without a Raft quorum, or with uncommitted Raft log
+    entries.
     """
     regions: dict[int, list[KeyRange]] = {}
     for backup in chain.backups:

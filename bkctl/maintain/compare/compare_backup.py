@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
 
 class Comparison(Struct, frozen=True):
-    """The number of differing keys in a range, and the first few of them.
+    """The result of comparing one key range of a backup with a store.
 
-    `findings` describe backup files that cannot be read. For a backup chain, differences are
-    counted only in `causes`.
+    `total` counts the keys that differ, and `first` has the first few of them. `findings` describe
+    backup files that cannot be read. For a backup chain, differences are counted only in `causes`.
     """
 
     total: int

@@ -50,7 +50,8 @@ def compare_chain(
 ) -> Comparison:
     """Compare one key range of a backup chain with the store, counting differences by cause.
 
-    Errors are handled as in `compare_segment`.
+    A corrupt backup file ends the comparison of the range and is returned as a finding. Raise
+    CorruptionError if the store is corrupt, or StorageError.
     """
     bounds = data_bounds(segment, snapshot)
     layers = _Layers(chain, open_backup, bounds, cipher)
@@ -181,9 +182,10 @@ class CauseFinder:
         return any(doubt.is_of(cause, raw_key, commit_ts) for doubt in self._chain.doubts)
 
     def _newest_change(self, user_key: bytes) -> tuple[int, bool]:
-        """Return the store's newest commit of a key up to the end, and whether a later one exists.
+        """Return the timestamp of the store's last put or delete of a key up to the backup's end.
 
-        Only puts and deletes count. The commit timestamp is 0 if there is none.
+        The timestamp is 0 if there is none. The second result says whether the key also changed
+        after the backup's end.
         """
         has_newer = False
         for commit_ts, value in self._histories.of(user_key):
@@ -197,7 +199,9 @@ class CauseFinder:
         try:
             record = parse_write(value)
         except CorruptionError as e:
-            raise CorruptionError(f"{e} at key {user_key.hex().upper()}") from None
+            raise CorruptionError(
+                f"the store is corrupt: {e} at key {user_key.hex().upper()}"
+            ) from None
         is_collected = record.collected_at(self._snapshot.end_ts)
         return record.write_type in (PUT, DELETE) and not is_collected
 
@@ -218,7 +222,10 @@ class Histories:
         self._has_ended = False
 
     def of(self, user_key: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield (timestamp, value) for a key, newest first. Raise CorruptionError on corruption."""
+        """Yield (timestamp, value) for each MVCC version of a key in the store, newest first.
+
+        Raise CorruptionError if the store is corrupt.
+        """
         row = self._seek(user_key)
         while True:
             if row == len(self._keys):

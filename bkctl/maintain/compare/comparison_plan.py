@@ -40,13 +40,13 @@ _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 
 
 class Against(Struct, frozen=True):
-    """The store to compare a backup with, and `others` of the same cluster.
+    """The options of `verify --against`: which stores to compare a backup with, and how.
 
-    With `load_regions`, all ranges that a backup of the store would cover are compared, even if the
-    backup has no file for them; otherwise only the ranges of its files are. With `chooses`, or with
-    several stores, Regions come from the stores' own metadata, and each is compared with the
-    replica that a backup would read; see `BackupRequest` for `allow_minority`. `safe_point` returns
-    the GC safe point, if known.
+    `source` and `others` are stores of the same cluster. With `load_regions`, all ranges that a
+    backup of the store would cover are compared. Without it, only the ranges of the backup's files
+    are compared. With `chooses`, or with several stores, each Region is compared with the replica
+    that a backup would read. `allow_minority` accepts Regions without a Raft quorum. `safe_point`
+    returns the GC safe point, if known.
     """
 
     source: SourceOptions
@@ -161,7 +161,7 @@ def _single_backup_segments(
 def _outside_chain(
     segments: Iterable[ComparedRange], chain: Chain | None
 ) -> Iterator[ComparedRange]:
-    """Yield the parts of `segments` for which the chain is not intact."""
+    """Yield the subranges of `segments` that the backup chain cannot restore completely."""
     for segment in segments:
         keys = KeyRange(segment.start_key, segment.end_key)
         if chain is None:
@@ -174,9 +174,10 @@ def _outside_chain(
 def place_segment(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[ComparedRange, int, str]]:
-    """Split a key range by store, yielding (range, store index, reason if it has no store).
+    """Split a key range according to which store has the selected replica of each Region.
 
-    The parts cover the entire range in key order. Adjacent parts of the same store are joined.
+    Yield (subrange, store index, problem) in key order, joining adjacent subranges of the same
+    store. The problem says why no store has a usable replica, and is otherwise empty.
     """
     waiting: tuple[ComparedRange, int, str] | None = None
     for (start_key, end_key), number, trouble in _split_by_region(segment, chosen, is_raw):
@@ -262,7 +263,10 @@ def _planned(
 
 
 def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
-    """Return the raw key ranges of an incremental backup that have a different start timestamp."""
+    """Return the key ranges whose start timestamp differs from that of their incremental backup.
+
+    An example is a range that was backed up in full because the base backup did not cover it.
+    """
     if report is None or not report.start_ts:
         return []
     return [
@@ -273,7 +277,7 @@ def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
 
 
 def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
-    """Return the timestamp after which the backup has a range's commits; 0 for full data."""
+    """Return the start timestamp of a backup's data in a key range, or 0 if it has full data."""
     if segment.files:
         own = segment.files[0].start_version
         # Differences from the base may have any timestamp; without the base, use the time range.

@@ -56,10 +56,10 @@ class DifferenceCounter:
 
 
 class Since(Struct, frozen=True):
-    """Counts of keys whose state at the backup's end is no longer available in the store.
+    """Counts of keys that cannot be compared, because the store changed them after the backup.
 
-    `changed` keys have a newer version. `gone` keys are absent, and it is unknown whether they were
-    deleted before or after the backup. `expired` keys are RawKV keys whose TTL has ended.
+    `changed` keys have only a newer version. `gone` keys are absent, and it is unknown whether they
+    were deleted before or after the backup. `expired` keys are RawKV keys whose TTL has ended.
     """
 
     changed: int = 0
@@ -114,10 +114,11 @@ def add_up(alone: Iterable[Count]) -> Differences:
 def add_up_chain(
     alone: Differences, counted: Sequence[Counts], is_collected: bool | None
 ) -> Differences:
-    """Sum the differences of a chain and those of the ranges that were compared `alone`.
+    """Combine the per-range results of comparing a backup chain with a store.
 
-    `is_collected` says whether the GC safe point is after the backup's end. If it is None, this is
-    inferred from keys that only have a newer version.
+    `counted` has the differences of each range by cause. `alone` has the differences in ranges that
+    were compared without the base backups. `is_collected` says whether the GC safe point is after
+    the backup's end. If it is None, this is inferred from keys that only have a newer version.
     """
     if is_collected is None:
         is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)

@@ -50,7 +50,11 @@ def merge_records(
     suffix: int,
     is_same: _Same = _identical,
 ) -> Found:
-    """Yield (user key, difference) in key order, for the store (`ours`) and backup (`theirs`)."""
+    """Compare the sorted records of a store (`ours`) with those of a backup (`theirs`).
+
+    Yield (user key, description) for each key that differs, in key order. `suffix` is the length of
+    the timestamp at the end of each key.
+    """
     store, backup = _records(ours, suffix), _records(theirs, suffix)
     one, other = next(store, None), next(backup, None)
     while one is not None or other is not None:

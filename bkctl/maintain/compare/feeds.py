@@ -88,7 +88,10 @@ class BackupFeed(Feed):
         self._long_values = Feed(iter(long_values), TS_SIZE)
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """Iterate over the default CF values up to `user_key`, after their records were taken."""
+        """Iterate over the backup's default CF values for the keys up to `user_key`.
+
+        Call this after `take` has returned the write records of these keys.
+        """
         return self._long_values.take_all(user_key)
 
     def forget(self, user_key: bytes) -> None:
@@ -114,7 +117,10 @@ class StoreFeed(Feed):
                 yield segment.keys.tolist(), segment.values.tolist()
 
     def long_values(self, user_key: bytes) -> Iterator[Chunk]:
-        """Yield the default CF values up to `user_key`, after their records were taken."""
+        """Yield the store's default CF values for the keys up to `user_key`.
+
+        Call this after `take` has returned the write records of these keys.
+        """
         count = bisect_right(self._default_keys, user_key + b"\xff" * TS_SIZE)
         wanted, self._default_keys = self._default_keys[:count], self._default_keys[count:]
         for keys, values in self._scanner.long_values.fetch(ByteStrings.of(wanted)):
@@ -172,6 +178,9 @@ def file_chunks(
 
 
 def common_bound(feeds: Iterable[Feed]) -> bytes | None:
-    """Return the last user key that all unfinished feeds have buffered; None if all are done."""
+    """Return the user key up to which several sorted record streams can be compared now.
+
+    This is the smallest of their last buffered keys. Return None if all streams have ended.
+    """
     reached = [feed.last_user_key() for feed in feeds if feed.fill()]
     return min(reached, default=None)

@@ -36,7 +36,7 @@ class UncertainCommits(Struct, frozen=True):
     end_ts: int
 
     def is_of(self, cause: DifferenceCause, raw_key: bytes, commit_ts: int) -> bool:
-        """Return whether this entry applies to `cause`, the key and the commit timestamp."""
+        """Return whether `cause` may explain a difference in this key at this commit timestamp."""
         return (
             cause is self.cause
             and self.start_ts < commit_ts <= self.end_ts
@@ -73,10 +73,11 @@ class ComparedRange(Struct, frozen=True):
 
 
 class SnapshotSpec(Struct, frozen=True):
-    """The store data to compare with: the backup's time range and, for RawKV, a column family.
+    """Specifies which data of a store is compared with a backup.
 
-    `api_version` determines the RawKV encoding. Transaction locks that the backup resolved
-    (`decided`) are treated as committed or rolled back in the same way.
+    The timestamps are the backup's time range. For RawKV data, `family` is the column family and
+    `api_version` determines the encoding. `decided` are the transaction locks that the backup
+    resolved; the comparison assumes the same outcomes.
     """
 
     start_ts: int

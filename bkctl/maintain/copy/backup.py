@@ -42,10 +42,10 @@ class WantedFile(Struct, frozen=True):
 
 
 class CopyContext(Struct, frozen=True):
-    """The resources and callbacks of a copy.
+    """The temporary directory and the callbacks that are used while backups are copied.
 
-    `folder` holds temporary files. `take` applies the rate limit before bytes are read,
-    `report_bytes` receives the size of each finished file, and `is_cancelled` says whether to stop.
+    `take` is called before each read to apply the rate limit. `report_bytes` receives the size of
+    each finished file. `is_cancelled` returns whether to stop.
     """
 
     folder: Path
@@ -187,7 +187,7 @@ class BackupCopy:
 
 
 def _relevant(description: Description) -> Iterator[Finding]:
-    """Yield the findings about the backup's own files; other files are not copied."""
+    """Yield the verification problems that concern files that will be copied with the backup."""
     meta, stored = description.meta, description.stored
     if meta is None or stored is None:
         yield from description.findings

@@ -79,7 +79,11 @@ class CopyResult(Struct, frozen=True):
 
 
 def plan_copy(request: CopyRequest) -> CopyResult:
-    """Return the result of a dry run, without copying anything. Raise as `copy` does."""
+    """Return which backups `bkctl copy` would copy, without copying anything.
+
+    Raise UsageError if a backup does not exist or the target has a different one of that name.
+    Raise StorageError if a repository fails.
+    """
     started_at = time.monotonic()
     with open_storage(request.source) as source, open_storage(request.target) as target:
         plan = make_copy_plan(request, source, target)
@@ -194,7 +198,7 @@ class _ProgressCounter:
 
 
 def _existing_result(plan: CopyPlan, backup: BackupSummary) -> Copied | None:
-    """Return the result for a backup that is already in the target, otherwise None."""
+    """Return the copy result for a backup that the target already has, or None if it does not."""
     if why := plan.damaged.get(backup.name):
         return _make_result(
             backup, CopyState.LEFT_OUT, why=f"{why}; remove it from the target with bkctl delete"

@@ -21,7 +21,10 @@ _MAX_SMALL_FILE = 1 << 20
 
 
 class LogCopy:
-    """Copies one log backup. `kept` of its `files` were in the target already."""
+    """Copies a br log backup to another repository, or updates an earlier copy of it.
+
+    `files` counts the files of the log backup, and `kept` counts those that the target already had.
+    """
 
     def __init__(
         self,
@@ -36,9 +39,10 @@ class LogCopy:
         self.files = self.size = self.kept = 0
 
     def run(self, check_lock: Callable[[], None]) -> tuple[Finding, ...]:
-        """Copy the new files; return those that could not be read.
+        """Copy the files that the target is missing, and return the problems found in them.
 
-        Raise UsageError if the target directory has other contents, StorageError, CancelledError.
+        Raise UsageError if the target directory has unrelated files. Raise StorageError if a
+        storage fails, and CancelledError if the copy is cancelled.
         """
         checkpoints = self._read_small(*list_log_files(self._source, self._own, CHECKPOINT_FOLDER))
         metadata = list_log_files(self._source, self._own, METADATA_FOLDER)
@@ -71,7 +75,14 @@ class LogCopy:
         def copy_one(numbered: tuple[int, WantedFile]) -> Finding | None:
             number, file = numbered
             if problem := copier.copy_file(file, staging / f"{number:08d}"):
-                return Finding(file.name, None, f"{problem}. If br log truncate ran, copy again")
+                return Finding(
+                    file.name,
+                    None,
+                    (
+                        f"{problem}. If br log truncate ran, copy again: it may have removed the "
+                        "file during the copy"
+                    ),
+                )
             self._means.report_bytes(file.size)
             return None
 
@@ -80,7 +91,7 @@ class LogCopy:
         return findings
 
     def _read_small(self, *names: str) -> dict[str, bytes]:
-        """Return the contents of those of the files that exist."""
+        """Read small files of the source log backup into a dict by name, skipping missing ones."""
         found = {}
         for name in names:
             try:

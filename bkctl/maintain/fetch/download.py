@@ -50,10 +50,11 @@ _QUEUED_PER_JOB = 2
 
 
 class PlannedFile(Struct, frozen=True):
-    """A file to restore into the column family `family`; `object_name` is its storage name.
+    """A backup file, or a key range of it, that a restore or merge must fetch.
 
-    `window` is the range of data keys `[lower, upper)` to take from it, and `part` the same range
-    in raw user keys; both are None for the entire file. `shown_name` names it in messages.
+    `object_name` is the file's name in the storage, and `shown_name` its name in messages. `window`
+    is the range of data keys `[lower, upper)` to take from the file, and `part` is the same range
+    in raw user keys. Both are None if the entire file is needed.
     """
 
     number: int
@@ -73,7 +74,10 @@ class PlannedFile(Struct, frozen=True):
 def plan_parts(
     backup_dir: BackupDir, file: BackupFile, wanted: KeySet, number: int, *, is_raw: bool
 ) -> list[PlannedFile]:
-    """Return a PlannedFile for each `wanted` key range in `file`, numbered from `number`."""
+    """Return the key ranges to fetch from a backup file: those that overlap the `wanted` keys.
+
+    The results are numbered consecutively, starting at `number`.
+    """
     file_keys = file.keys
     parts: list[PlannedFile] = []
     for keys in wanted.within(file_keys).ranges:
@@ -268,7 +272,11 @@ class FileFetcher:
         stored: Callable[[bytes], bytes],
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> bytes:
-        """Return a local file's SHA-256 as stored in the backup; `stored` re-encrypts the bytes."""
+        """Return the SHA-256 that a local file has in the form in which the backup stores it.
+
+        `stored` converts the file's bytes to that form, by encrypting them if the backup is
+        encrypted.
+        """
         digest = hashlib.sha256()
         with path.open("rb", buffering=0) as file:
             while data := file.read(self._chunk):
@@ -291,9 +299,10 @@ class FileFetcher:
             raise CorruptionError(f"cannot be decrypted: backupmeta records {e}") from None
 
     def _copy(self, reader: RandomReader, path: Path, file: BackupFile) -> bytes:
-        """Append the missing part of a file to `path`, and return the SHA-256 of the stored file.
+        """Download a backup file to `path`, resuming after any bytes that are already there.
 
-        If verification is off and the copy starts at the beginning, the hash is not computed.
+        Return the SHA-256 of the file as it is stored in the backup. If verification is off and the
+        download starts at the beginning, the hash is not computed.
         """
         digest = hashlib.sha256()
         # In counter mode, the same step encrypts and decrypts.

@@ -28,7 +28,8 @@ _PRIVATE_MODE = 0o600
 class LocalFileCache:
     """A thread-safe cache of backup files on this machine, keyed by SHA-256.
 
-    It covers the downloads in `folder` and the `older` files of the directory being updated.
+    It contains the files that earlier restores downloaded to `folder`. It also contains the `older`
+    files, which are already in the store directory that a restore is updating.
     """
 
     def __init__(self, folder: Path, older: Mapping[bytes, Path]) -> None:
@@ -73,7 +74,7 @@ class LocalFileCache:
         return True
 
     def older(self, sha256: bytes) -> Path | None:
-        """Return the file with this hash in the directory being updated, or None."""
+        """Return the file with this SHA-256 that the restore's target already has, or None."""
         return self._older.get(sha256)
 
     def forget(self, sha256: bytes) -> None:
@@ -82,7 +83,10 @@ class LocalFileCache:
         self._path(sha256).unlink(missing_ok=True)
 
     def begin(self, sha256: bytes, number: int) -> Path:
-        """Return the download path for file `number`, which may hold a partial earlier download."""
+        """Return the temporary path to which the backup file with this SHA-256 is downloaded.
+
+        If an earlier download of the file was interrupted, its bytes are moved to that path.
+        """
         path = self._folder / f"{sha256.hex()}.{number}.new"
         partial_path = self._partial.pop(sha256, None)
         if partial_path is not None and partial_path != path:

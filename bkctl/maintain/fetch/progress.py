@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class FetchProgress(Struct, frozen=True):
-    """The files and stored bytes processed so far, and their totals."""
+    """The progress of reading a backup: the files and stored bytes done, and the total of each."""
 
     files: int
     total_files: int
@@ -44,7 +44,10 @@ class FetchCounter:
 
 
 class ScanProgress:
-    """Tracks the progress of a scan in key order by counting the files that it has passed."""
+    """Reports the progress of a key-ordered scan of a backup, in files and bytes.
+
+    A file counts as done when the scan has passed its end key.
+    """
 
     def __init__(self, files: Iterable[BackupFile], keys: KeySet, advance: Advance) -> None:
         """Track the files that overlap `keys`."""

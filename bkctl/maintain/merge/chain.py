@@ -46,13 +46,14 @@ _OWN_WRITER = "bkctl "
 
 
 class MergeChain(Struct, frozen=True):
-    """The backups to merge, oldest first, their files, and the key ranges of the merged backup.
+    """A backup chain that has been loaded and planned for merging into one full backup.
 
-    If there are `findings`, there are no ranges. `complete_keys` are the keys for which the chain
-    is complete, and `through` their recovery points. `holes` describe the keys for which it is
-    incomplete. `lineages` are those of the last backup. `gaps` and `skipped` were left out by one
-    backup and not covered by a later one. `has_schemas` means that the chain contains all of TiDB's
-    meta keys.
+    `backups` are ordered oldest first. `ranges` are the key ranges to merge, and are empty if
+    `findings` reports corruption. `complete_keys` are the keys that the chain can restore, and
+    `through` has their recovery points. `holes` describe the keys that it cannot restore.
+    `lineages` are the store states recorded by the last backup. `gaps` and `skipped` were left out
+    by one backup and not covered by a later one. `has_schemas` means that the chain contains all of
+    TiDB's meta keys.
     """
 
     backups: tuple[BackupSummary, ...]

@@ -91,7 +91,11 @@ class MergeRequest(Struct, frozen=True):
 
 
 class MergeResult(Struct, frozen=True):
-    """The outcome of a merge; `report` is None if there was nothing to do or corrupt metadata."""
+    """The outcome of merging a backup chain into the full backup `name`.
+
+    `report` is None if nothing was merged: in a dry run, for a chain of one backup, or if the
+    metadata is corrupt.
+    """
 
     chain: MergeChain
     name: str
@@ -99,9 +103,10 @@ class MergeResult(Struct, frozen=True):
 
 
 def plan_merge(request: MergeRequest) -> MergeResult:
-    """Return the chain and name that a merge would use, without reading a data file.
+    """Return the backup chain that a merge would read and the name that the result would get.
 
-    Raise as `merge` does.
+    No backup is written. Raise UsageError if the chain cannot be merged, and StorageError if the
+    repository fails.
     """
     with open_storage(request.storage) as storage:
         chain = _chain(request, storage)
@@ -176,7 +181,10 @@ def _name(request: MergeRequest, chain: MergeChain) -> str:
 
 
 def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeChain:
-    """Return the chain without schemas if the resumed merge did not split files by table."""
+    """Make a resumed merge split its output files in the same way as the interrupted run.
+
+    If that run did not split files by table, return the chain with `has_schemas` cleared.
+    """
     if backup_dir.read_claim() is None or was_started_by_table(backup_dir, None):
         return chain
     return structs.replace(chain, has_schemas=False)

@@ -152,7 +152,7 @@ def portion_size(total: int, jobs: int) -> int:
 
 
 class Portions:
-    """Hands out merge ranges in batches; see `bkctl.backup.dispatch.dispatcher.Forward`."""
+    """Divides the key ranges of a merge into batches of about `size` bytes, one per worker job."""
 
     def __init__(self, ranges: Sequence[MergeRange], size: int) -> None:
         self._ranges, self._size = ranges, size

@@ -40,17 +40,21 @@ FETCHES = 4
 
 
 class MergeTask(BackupTask, frozen=True):
-    """The settings of a merge, as passed to its workers.
+    """The settings of a merge, as passed to its worker processes.
 
-    Temporary stores are created in the directory of the only entry of `views`, and `layered` is the
-    current one. `local_root` is the storage's directory if the storage is local.
+    Workers build temporary stores in the directory `views[0].db_dir`. `layered` is the temporary
+    store that is being backed up. `local_root` is the repository's directory if the storage is
+    local.
     """
 
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
     def note_current_store(self, view: int) -> None:
-        """Do nothing: the current files are noted when the temporary store is built."""
+        """Do nothing, because a merge worker has no source store to name in its heartbeat.
+
+        It names the backup files instead, when it builds its temporary store.
+        """
 
     def open_view(self, view: int) -> Database:
         if self.layered is None:

@@ -26,8 +26,9 @@ class VerifyRun:
         self._results: dict[int, JobResult] = {}
 
     def run(self) -> list[JobResult]:
-        """Run all jobs and return their results in order. Raise WorkerDiedError if no worker
-        starts.
+        """Run all verification jobs and return their results in job order.
+
+        Raise WorkerDiedError if no worker process can be started.
         """
         known = sum(_expected_kvs(job) for job in self._jobs)
         self._listener.started(len(self._jobs), known or None, self._pool.size)

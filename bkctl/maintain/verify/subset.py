@@ -25,7 +25,11 @@ Pair = tuple[BackupFile, ...]
 
 
 class Subset(Struct, frozen=True):
-    """The arc `[start, start + width)` of a ring of `ring` steps; `text` is its display form."""
+    """A fraction of a backup's files that one verify run reads.
+
+    Each file is assigned one of `ring` positions on a circle. The subset has the `width` positions
+    from `start` on. `text` describes the subset in output.
+    """
 
     start: int
     width: int
@@ -33,7 +37,10 @@ class Subset(Struct, frozen=True):
     text: str
 
     def of(self, name: str, pairs: Sequence[Pair]) -> list[Pair]:
-        """Return the file groups of the backup `name` that are in this subset, in their order."""
+        """Select the groups of files of the backup `name` that belong to this subset.
+
+        The order of `pairs` is preserved.
+        """
         if not pairs:
             return []
         sizes = [1 + sum(file.size for file in pair) for pair in pairs]

@@ -61,7 +61,10 @@ _SHOWN_FILES = 5
 
 
 class PartRead(Struct, frozen=True):
-    """The subset that was verified: `part` describes it and `files` counts the files read."""
+    """Records that only a subset of a backup's files was verified.
+
+    `part` describes the subset, such as `2/7`, and `files` counts the files that were read.
+    """
 
     part: str
     files: int
@@ -199,8 +202,9 @@ class Verifier:
         return sorted(name for _, name in self._complete(store_id))
 
     def _complete(self, store_id: int | None) -> list[tuple[float, str]]:
-        """Return (finalization time, name) of each complete backup; raise UsageError if none
-        exists.
+        """Return the finalization time and the name of each complete backup.
+
+        Raise UsageError if there is no such backup.
         """
         found = self._completed()
         if not found:
@@ -425,7 +429,10 @@ def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
     if not names:
         return ()
     more = f" and {len(names) - _SHOWN_FILES:,} more" if len(names) > _SHOWN_FILES else ""
-    return (f"not part of the backup, and ignored: {', '.join(names[:_SHOWN_FILES])}{more}",)
+    return (
+        "these files are not part of the backup and were ignored: "
+        f"{', '.join(names[:_SHOWN_FILES])}{more}",
+    )
 
 
 def _has_plain_keys(meta: BackupMeta) -> bool:

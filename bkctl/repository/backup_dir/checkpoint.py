@@ -43,9 +43,10 @@ _SHARED_FILES = 1024
 
 
 class CheckpointRecord(Struct, frozen=True):
-    """The checkpoint object that a range was read from: its name and its number of ranges.
+    """Identifies the checkpoint file from which a resumed backup read a finished key range.
 
-    `is_alone` marks the older form without the "ranges" wrapper.
+    `ranges` is the number of key ranges in the file. `is_alone` is set for the older file format,
+    which holds a single range.
     """
 
     name: str
@@ -54,11 +55,12 @@ class CheckpointRecord(Struct, frozen=True):
 
 
 class FinishedRange(Struct, frozen=True, omit_defaults=True):
-    """A range that has been saved: raw user keys `[start_key, end_key)` and their files.
+    """A key range that a backup run has finished, with the SST files that were saved for it.
 
-    With `takes_all`, the range does not depend on the base backup, even if it has no files.
-    `newest_ts` is the newest commit timestamp that the run had seen, or 0 if none or unknown.
-    `record` is the checkpoint that it was read from, and is not stored.
+    The keys are raw user keys `[start_key, end_key)`. With `takes_all`, the range does not depend
+    on the base backup, even if it has no files. `newest_ts` is the newest commit timestamp that the
+    run had seen, or 0 if none or unknown. `record` is the checkpoint file that the range was read
+    from, and is not stored.
     """
 
     region_id: Count

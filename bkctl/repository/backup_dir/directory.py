@@ -82,9 +82,10 @@ class StoredMeta(Struct, frozen=True):
     index_names: tuple[str, ...] = ()
 
     def damage(self, report: Report | None) -> str:
-        """Check backupmeta against the report's hash; return the problem, or "" if it is valid.
+        """Return a description of how backupmeta is corrupt, or "" if it is valid.
 
-        No other check detects a flipped bit in a file's key range or in a version string.
+        The file is checked against the SHA-256 in the backup's report. No other check detects a
+        flipped bit in a file's key range or in a version string.
         """
         if report is not None and report.backupmeta_sha256:
             matches = self.sha256 == report.backupmeta_sha256
@@ -93,7 +94,7 @@ class StoredMeta(Struct, frozen=True):
             is_own(self.meta.br_version)
             and hashlib.sha256(encode_meta(self.meta)).digest() != self.sha256
         ):
-            return "the file contains bytes that bkctl would not have written"
+            return "the file is corrupt: it contains bytes that bkctl would not have written"
         return ""
 
 
@@ -168,7 +169,7 @@ class BackupDir:
         self._storage.delete_all(self.object_name(name) for name in file_names)
 
     def write_report(self, report: Report) -> None:
-        """Write only report.json, for a run that does not finalize the backup."""
+        """Write report.json for a run that ends without finalizing the backup."""
         self._storage.write(self.object_name(REPORT_NAME), report.to_json())
 
     def publish(
@@ -199,7 +200,9 @@ class BackupDir:
     def publish_copy(self, data: bytes, check: Callable[[], None]) -> None:
         """Finalize a copied backup by writing `data` as its backupmeta.
 
-        All other files must already be present. See `publish` for `check` and the errors.
+        All other files must already be present. `check` is called before the write, and raises if
+        the run may no longer finalize. Raise StorageError or CorruptionError if a file is missing
+        or the metadata is invalid.
         """
         written = decrypt_meta(StoredObject.of_bytes(data), self._storage.meta_cipher)
         meta = read_meta(written, f"{self.where}: {META_NAME} to be written", self.open_index)
@@ -257,7 +260,11 @@ class BackupDir:
         return self._storage.stat(self.object_name(META_NAME)) is not None
 
     def read_meta(self) -> BackupMeta:
-        """Read the backup metadata. Raise as `load_meta` does."""
+        """Read and parse the backup's backupmeta file.
+
+        Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata
+        is corrupt.
+        """
         return self.load_meta().meta
 
     def load_meta(self) -> StoredMeta:
@@ -285,9 +292,10 @@ class BackupDir:
         return StoredMeta(without_unused_ivs(self.open_file, meta), sha256, names)
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
-        """Stream the metadata entries to `sink`; return the header and the SHA-256 of backupmeta.
+        """Pass each entry of backupmeta to `sink`, without keeping the entries in memory.
 
-        Raise as `load_meta` does, except that the presence of data files is not checked.
+        Return the header fields and the SHA-256 of backupmeta. Raise UsageError if the backup is
+        missing or unfinished, and CorruptionError if its metadata is corrupt.
         """
         with self._open_meta() as (stored, plaintext):
             head = walk_meta(plaintext, f"{self.where}: {META_NAME}", sink, self.open_index)
@@ -301,7 +309,7 @@ class BackupDir:
 
     @contextmanager
     def _open_meta(self) -> Iterator[tuple[StoredObject, StoredObject]]:
-        """Open backupmeta as it is stored, and as plaintext."""
+        """Open backupmeta and yield two views of it: the stored bytes and the decrypted bytes."""
         cipher = self._storage.meta_cipher
         try:
             with open_stored(self._storage, self.object_name(META_NAME), MAX_META_BYTES) as stored:
@@ -320,7 +328,10 @@ class BackupDir:
             raise UsageError(f"{self.where} {what}; run bkctl list to see the backups") from None
 
     def _is_encrypted_by_br(self) -> bool:
-        """Distinguish an encrypted backupmeta from a corrupt one by the backup's other files."""
+        """Return whether br encrypted the backup, judging by the files other than backupmeta.
+
+        This distinguishes an encrypted backupmeta from a corrupt one.
+        """
         own = self.list_own_files()
         names = [info.name.removeprefix(self.object_name("")) for info in own]
         if REPORT_NAME in names or self._was_claimed_by_bkctl():
@@ -335,15 +346,16 @@ class BackupDir:
 
     @contextmanager
     def open_index(self, file_name: str, iv: bytes = b"") -> Iterator[StoredObject]:
-        """Open a metadata file other than backupmeta, and decrypt it if it has an `iv`.
+        """Open a metadata file other than backupmeta, and decrypt it if an `iv` is passed.
 
-        Raise CorruptionError if it is missing, UsageError if its key is.
+        Raise CorruptionError if the file is missing. Raise UsageError if the file is encrypted and
+        no encryption key was specified.
         """
         cipher = self._storage.meta_cipher
         if len(iv) not in (0, IV_SIZE):
             raise CorruptionError(
-                f"{self.where}: the encryption IV of {file_name} has {len(iv)} bytes instead "
-                f"of {IV_SIZE}"
+                f"{self.where}: the metadata is corrupt: the encryption IV of {file_name} has "
+                f"{len(iv)} bytes instead of {IV_SIZE}"
             )
         if iv and cipher is None:
             raise key_error(self.where, has_key=False)
@@ -356,9 +368,9 @@ class BackupDir:
             ) from None
 
     def read_report(self, *, figures_only: bool = False) -> Report | None:
-        """Read report.json; return None if it does not exist, as in backups taken by br.
+        """Read the backup's report.json, or return None if it has none (br writes no report).
 
-        `figures_only` skips its long lists; see `Report.read`.
+        With `figures_only`, long lists in the report are skipped and left empty.
         """
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
@@ -372,7 +384,10 @@ class BackupDir:
         return tuple(self._storage.list(self.name))
 
     def list_own_files(self, listed: Collection[str] = ()) -> tuple[ObjectInfo, ...]:
-        """List the objects that bkctl, br or TiKV wrote, and those with `listed` names."""
+        """List the files in the backup directory that bkctl, br or TiKV wrote.
+
+        Files whose names are in `listed` are always included.
+        """
         prefix = self.object_name("")
         found = {info.name.removeprefix(prefix): info for info in self.list_files()}
         if REPORT_NAME in found and self._has_own_report():
@@ -402,7 +417,9 @@ class BackupDir:
         return bool(self._read_claim_fields().keys() - {DELETED_FIELD})
 
     def _read_claim_fields(self) -> dict[str, Any]:
-        """Return the JSON fields of backup.lock. br's has a fixed text, and therefore none."""
+        """Return the JSON fields of backup.lock, or an empty dict if it is not
+        JSON (as with br).
+        """
         with suppress(ValueError, CorruptionError):
             return decode(self.read_claim() or b"{}", dict[str, Any])
         return {}

@@ -77,7 +77,8 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
         return DecryptingReader(reader, cipher, file.cipher_iv)
     except ValueError:
         raise CorruptionError(
-            f"{file.name}: its cipher_iv in backupmeta has {len(file.cipher_iv)} bytes, not 16"
+            f"{file.name}: cannot decrypt the file, because the metadata is corrupt: its "
+            f"cipher_iv in backupmeta has {len(file.cipher_iv)} bytes, not 16"
         ) from None
 
 

@@ -37,10 +37,10 @@ _OWN_NAME = re.compile("|".join(f"(?:{pattern})" for pattern in _PATTERNS), re.A
 
 
 def select_own_files(names: Iterable[str], listed: Collection[str] = ()) -> set[str]:
-    """Return those of a directory's file names that belong to its backup.
+    """Return the file names in a backup directory that belong to the backup itself.
 
-    `listed` names belong to it whatever their form. A subdirectory that holds another backup, as
-    br's documentation suggests for incremental backups, never does.
+    Names in `listed` are always included. Files in a subdirectory that holds another backup are
+    excluded; br's documentation suggests that layout for incremental backups.
     """
     present = list(names)
     nested = tuple(

@@ -29,7 +29,10 @@ _TRIES = 20
 
 
 class Marks(Struct, frozen=True):
-    """A backup's pin and tags; `tags` are sorted and unique."""
+    """The user's marks on a backup: its pin, which protects it from deletion, and its tags.
+
+    `tags` are sorted and unique.
+    """
 
     is_pinned: bool = field(name="pinned")
     tags: tuple[str, ...]
@@ -65,7 +68,10 @@ def read_marks(storage: Storage, backup_dir: BackupDir) -> Marks:
 
 
 def changed(before: Marks, change: Callable[[Marks], Marks], where: str) -> Marks:
-    """Return `change(before)`. Raise UsageError if the result has too many tags."""
+    """Apply `change` to a backup's pin and tags, and return the result without storing it.
+
+    Raise UsageError if the result has too many tags.
+    """
     after = change(before)
     if len(after.tags) > MAX_TAGS:
         raise UsageError(

@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 
 
 class RecoveryPoints(Struct, frozen=True):
-    """Disjoint key sets with their recovery points (TSOs), newest first.
+    """The recovery point of each key: the TSO up to which a backup has all writes of that key.
 
-    Keys that are in none of the sets have no recovery point.
+    `parts` holds (recovery point, keys) entries, newest first, whose key sets are disjoint. Keys
+    that are in none of the sets have no recovery point.
     """
 
     parts: tuple[tuple[int, KeySet], ...] = ()
@@ -63,7 +64,10 @@ class RecoveryPoints(Struct, frozen=True):
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
     def annotate(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
-        """Split the `covered` ranges by recovery point and return them with `through` set."""
+        """Return the key ranges of a backup with the recovery point of each stored in `through`.
+
+        A range is split wherever the recovery point changes.
+        """
         found: list[CoveredKeys] = []
         for each in covered:
             rest = KeySet((each.keys,))
@@ -75,7 +79,10 @@ class RecoveryPoints(Struct, frozen=True):
         return tuple(sorted(found, key=lambda each: each.keys.start_key))
 
     def after(self, covered: Iterable[CoveredKeys]) -> RecoveryPoints:
-        """Return the recovery points after restoring a backup of `covered` over this state."""
+        """Return the recovery points after one more backup of the chain is restored.
+
+        `covered` lists the key ranges that this backup contains.
+        """
         by_window: dict[tuple[int, int], list[CoveredKeys]] = {}
         for each in covered:
             # A range that was compared with the base also has all data that the base was missing.

@@ -99,8 +99,9 @@ class RangeError(Struct, frozen=True):
 
 
 class PartNote(Struct, frozen=True):
-    """One store's share of a distributed backup; `pinned_at` is its snapshot
-    time (Unix seconds).
+    """The report entry for one store in a backup that was taken per store on several machines.
+
+    `pinned_at` is the time of the store's snapshot, in Unix seconds.
     """
 
     store_id: Count
@@ -111,7 +112,7 @@ class PartNote(Struct, frozen=True):
 
 
 class StoreLineage(Struct, frozen=True):
-    """The state of a store's file history at the time of its store snapshot."""
+    """A store's RocksDB state at backup time, from which the next backup detects changes."""
 
     store_id: Count
     lineage: Lineage
@@ -179,7 +180,11 @@ class Report(Struct, frozen=True):
 
     @property
     def store_sequences(self) -> tuple[StoreSequence, ...]:
-        """The state of each store. It is stored apart from `lineages`, which listings skip."""
+        """The last RocksDB sequence number of each store at the time of the backup.
+
+        The numbers are also stored separately, because `lineages` is not read when backups are
+        listed.
+        """
         states = (StoreSequence(e.store_id, e.lineage.last_sequence) for e in self.lineages)
         return tuple(states) or self.sequences
 
@@ -286,7 +291,10 @@ class Report(Struct, frozen=True):
 
 
 def _nested(entry: Any) -> Any:
-    """Nest a flat JSON entry's key range or lineage in its own object, as the struct expects."""
+    """Move the key range or lineage fields of a report's JSON entry into a nested object.
+
+    report.json stores these fields flat, but the structs that it is decoded into nest them.
+    """
     if not isinstance(entry, dict):
         return entry
     return entry | {"keys" if "start_key" in entry else "lineage": entry}

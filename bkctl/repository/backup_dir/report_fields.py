@@ -37,7 +37,7 @@ def _time(text: object) -> float:
     if text == "":
         return 0.0
     if not isinstance(text, str):
-        raise ValueError("Expected a time")
+        raise ValueError("Expected a time as an RFC 3339 string")
     time = datetime.fromisoformat(text.replace("Z", "+00:00"))
     if time.tzinfo is None:
         raise ValueError("the time has no time zone")

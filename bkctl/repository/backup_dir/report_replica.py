@@ -14,12 +14,12 @@ from bkctl.codec.json_struct import Count
 
 
 class ReplicaNote(Struct, frozen=True):
-    """The state of the Region replica that was backed up: `complete`, `unknown` or `behind`.
+    """The report entry that says how up to date the backed-up replica of a Region was.
 
-    `role` is the peer's role, such as voter or learner. Raft log entries up to `applied` are in the
-    backup, those up to `commit` are known to be committed, and `above` counts the entries after
-    `applied`. If the replica was selected among several, `store_id` is its store and `why` the
-    reason.
+    `replica` is `complete`, `unknown` or `behind`. `role` is the peer's role, such as voter or
+    learner. Raft log entries up to index `applied` are in the backup, and entries up to index
+    `commit` are known to be committed. `above` counts the entries after `applied`. If the replica
+    was selected among several, `store_id` is its store and `why` is the reason for the choice.
     """
 
     region_id: Count

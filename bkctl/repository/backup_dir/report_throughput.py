@@ -43,13 +43,16 @@ class SlowRange(Struct, frozen=True):
 
 
 class Pace(Struct, frozen=True):
-    """A run's uncompressed bytes per interval of `step` seconds, and its slowest ranges."""
+    """The throughput of a backup run over time, and the run's slowest key ranges.
+
+    `plain_bytes` has the uncompressed bytes backed up in each interval of `step` seconds.
+    """
 
     step: Duration
     plain_bytes: tuple[Count, ...] = field(name="bytes")
     slowest: tuple[SlowRange, ...]
 
     def to_json_dict(self) -> dict[str, object]:
-        """Return the `pace` JSON object described in the module docstring."""
+        """Return the throughput statistics as the `pace` object of report.json."""
         slowest = list(map(written, self.slowest))
         return {"step": self.step, "bytes": list(self.plain_bytes), "slowest": slowest}

@@ -32,13 +32,21 @@ _T = TypeVar("_T")
 
 
 def schema_entries(backup_dir: BackupDir) -> Iterator[SchemaEntry]:
-    """Yield all table schemas of a backup. Raise as `BackupDir.load_meta` does."""
+    """Yield all table schemas in a backup's metadata.
+
+    Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata is
+    corrupt.
+    """
     reader = _EntryReader(backup_dir, read_entry, _NODE_SCHEMAS)
     return reader.read(_META_SCHEMAS, _META_SCHEMA_INDEX)
 
 
 def ddl_jobs(backup_dir: BackupDir) -> Iterator[DdlJob]:
-    """Yield the DDL jobs that br recorded. Raise as `BackupDir.load_meta` does."""
+    """Yield the DDL jobs that br recorded in the metadata of an incremental backup.
+
+    Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata is
+    corrupt.
+    """
     from bkctl.tidb.schema.ddl_jobs import decode_jobs
 
     def decode(stream: ByteStream, end: int, where: str) -> list[DdlJob]:
@@ -49,7 +57,7 @@ def ddl_jobs(backup_dir: BackupDir) -> Iterator[DdlJob]:
 
 
 class _EntryReader(Generic[_T]):
-    """Reads the entries of one kind, both inline and from the files of their index."""
+    """Reads the table schemas or the DDL jobs of a backup from backupmeta and its index files."""
 
     def __init__(
         self, backup_dir: BackupDir, decode: Callable[[ByteStream, int, str], _T], node_field: int
@@ -82,10 +90,14 @@ class _EntryReader(Generic[_T]):
         # An index that names a file twice may contain a cycle.
         if entry.name in self._seen or len(self._seen) == _MAX_OBJECTS or depth == _MAX_DEPTH:
             raise CorruptionError(
-                f"{where} is listed twice, or exceeds the limit on index size or depth"
+                f"{where} is listed twice, or exceeds the limit on index size or depth; the "
+                "backup metadata is corrupt"
             )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:
             yield from self._read_node(stored.stream(), stored.size, where, depth + 1)
             if entry.sha256 and stored.sha256() != entry.sha256:
-                raise CorruptionError(f"{where} does not have the SHA-256 that was recorded for it")
+                raise CorruptionError(
+                    f"{where} does not have the SHA-256 that was recorded for it; the backup "
+                    "metadata is corrupt"
+                )

@@ -43,16 +43,17 @@ class ScopedTable(Struct, frozen=True, gc=False, cache_hash=True):
 
     @property
     def physical_ids(self) -> tuple[int, ...]:
-        """The IDs that its keys can start with."""
+        """The ID of the table and the IDs of its partitions, which prefix their keys in TiKV."""
         return self.id, *self.partition_ids
 
 
 class DdlEffects(Struct, frozen=True):
-    """What the DDL jobs of an incremental backup mean for its tables, as sets of physical IDs.
+    """The tables and partitions affected by DDL jobs during an incremental backup's time range.
 
-    `created` IDs were allocated after the base backup. `exchanged` ones became a partition through
-    EXCHANGE PARTITION, and had rows before. A backfill that was running at the time of the base
-    backup left `incomplete_rows` or `incomplete_indexes`: neither backup has its first writes.
+    Each field is a set of table or partition IDs. `created` IDs were allocated after the base
+    backup. `exchanged` tables already had rows when EXCHANGE PARTITION made them a partition.
+    `incomplete_rows` and `incomplete_indexes` were being backfilled while the base backup was
+    taken, so neither backup has the backfill's first writes.
     """
 
     created: frozenset[int] = frozenset()
@@ -70,12 +71,12 @@ class TableScope(Struct, frozen=True, cache_hash=True):
 
     @property
     def is_cluster(self) -> bool:
-        """Whether it has the system tables beside other databases, as `br backup full` writes."""
+        """Whether br backed up the entire cluster: the backup has `mysql` and other databases."""
         return "mysql" in self.database_keys and len(self.databases) > 1
 
     @property
     def database_keys(self) -> frozenset[str]:
-        """The database names in lower case, in which TiDB compares them."""
+        """The database names in lower case, for comparing them case-insensitively as TiDB does."""
         return frozenset(name.lower() for name in self.databases)
 
     @property
@@ -115,7 +116,7 @@ class TableScope(Struct, frozen=True, cache_hash=True):
         return is_related and all(table.database.lower() in found for table in needed)
 
     def describe(self) -> str:
-        """Return a short phrase such as ``database `shop` (41 tables)``."""
+        """Describe the backup's tables for a message, as in ``database `shop` (41 tables)``."""
         if not self.databases:
             return "no tables"
         if len(self.tables) == len(self.databases) == 1:
@@ -154,11 +155,12 @@ def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
 def read_table_scope(
     backup_dir: BackupDir, start_ts: int, *, is_empty_of_br: bool
 ) -> TableScope | None:
-    """Read the scope of a backup of tables that starts at `start_ts` (0 for a full backup).
+    """Read which databases and tables a br backup contains.
 
-    Return None if it has no schemas and is not `is_empty_of_br`, which means that br found nothing
-    to back up: TiKV's backup endpoint was then called by another program.
-    Raise as `BackupDir.load_meta` does.
+    `start_ts` is the backup's start timestamp, or 0 for a full backup. `is_empty_of_br` means that
+    br ran but found nothing to back up. If that is not set and the backup has no schemas, return
+    None: a program other than br wrote the backup. Raise CorruptionError if the metadata is
+    corrupt.
     """
     databases: set[str] = set()
     tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)

@@ -53,7 +53,10 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
 def describe_br_reader(
     layout: str, api_version: int, *, is_encrypted: bool, least: str = ""
 ) -> str:
-    """Describe the br command that restores this layout; `least` is the result of `least_br`."""
+    """Return a phrase that names the br command that can restore a backup of this layout.
+
+    `least` is the oldest br version that can read the backup, or "" if all versions can.
+    """
     # br expects backupmeta to be encrypted too, and computes wrong Regions for API V2 RawKV data.
     is_tricky = is_encrypted or (layout == RAW and api_version == API_V2)
     since = f" of br {least} or newer" if least else ""
@@ -62,7 +65,10 @@ def describe_br_reader(
 
 
 def detect_layout(head: backup_pb2.BackupMeta) -> str:
-    """Return a backup's layout, based on the header fields of its backupmeta."""
+    """Return a backup's layout (`raw`, `txn`, `full` or `none`) from its backupmeta header.
+
+    The layout determines which br restore command can read the backup.
+    """
     if head.is_raw_kv:
         return RAW
     if head.is_txn_kv:

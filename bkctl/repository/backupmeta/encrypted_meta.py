@@ -35,20 +35,24 @@ def key_error(where: str, *, has_key: bool) -> EncryptedMetaError:
 
 
 def key_problem(*, has_key: bool) -> str:
-    """Return the cause of an EncryptedMetaError and its remedy."""
+    """Return the message text for a br backup whose encryption key is missing or wrong."""
     if has_key:
         return "encrypted by br with a different key or method; check --crypter.method and the key"
     return "encrypted by br; specify --crypter.method and --crypter.key-file to read it"
 
 
 def starts_as_plaintext(stored: StoredObject) -> bool:
-    """Return whether the bytes start as br's backupmeta does."""
+    """Return whether the data starts with the header of an unencrypted br backupmeta file."""
     head = stored.part(0, stored.size).take(min(stored.size, _HEAD_SIZE))
     return _BR_HEAD.match(head) is not None
 
 
 def decrypt_meta(stored: StoredObject, cipher: Cipher | None) -> StoredObject:
-    """Return the plaintext of backupmeta if `cipher` is its key; otherwise return `stored`."""
+    """Decrypt a backupmeta file that br encrypted.
+
+    Return `stored` unchanged if there is no `cipher`, or if decryption does not yield a valid
+    header.
+    """
     if cipher is None or stored.size <= IV_SIZE:
         return stored
     iv = stored.part(0, IV_SIZE).take(IV_SIZE)

@@ -25,10 +25,12 @@ class KeyRange(Struct, frozen=True):
 
 
 class CoveredKeys(Struct, frozen=True, omit_defaults=True):
-    """A key range that a backup covers from the TSO `start_ts` on; 0 means full data.
+    """A key range that a backup contains, with the time range of its data.
 
-    If `is_compared`, the backup has every difference from its base, regardless of timestamp.
-    `through` is the range's recovery point: 0 if unknown, None if not recorded.
+    The backup has the changes after the TSO `start_ts`, or all data if that is 0. With
+    `is_compared`, the backup has every difference from its base backup, regardless of timestamp.
+    `through` is the TSO up to which no write is missing. It is 0 if unknown, and None if it was not
+    recorded.
     """
 
     keys: KeyRange
@@ -50,7 +52,10 @@ class Content(Struct, frozen=True, gc=False):
 
 
 class UncoveredKeys(Struct, frozen=True):
-    """A requested key range that is not in the backup, with its Region (0: none) and the reason."""
+    """A key range that was requested but is not in the backup, with the reason.
+
+    `region_id` is 0 if the range belongs to no known Region.
+    """
 
     keys: KeyRange
     region_id: Count

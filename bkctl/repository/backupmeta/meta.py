@@ -82,7 +82,7 @@ class BackupFile(Struct, frozen=True):
 
     @property
     def keys(self) -> KeyRange:
-        """The file's range of raw user keys; an end key from `open_end` becomes unbounded."""
+        """The file's range of raw user keys. A placeholder end key of 0xFF bytes becomes empty."""
         is_open = len(self.end_key) >= _LEAST_OPEN_END and not self.end_key.strip(_LAST_BYTE)
         return KeyRange(self.start_key, b"" if is_open else self.end_key)
 
@@ -205,9 +205,10 @@ def read_meta(
     open_object: OpenObject,
     most: Callable[[], int] = lambda: MAX_FILES,
 ) -> BackupMeta:
-    """Parse a stored backupmeta and its index files, which `open_object` opens by name.
+    """Parse a backupmeta file and its index files into a BackupMeta.
 
-    `most` returns the largest plausible number of files, and is called only for very large backups.
+    `open_object` opens an index file by name. `most` returns the largest plausible number of SST
+    files, and is called only for very large backups.
     """
     contents = _Contents(most)
     return contents.of(walk_meta(stored, source, contents, open_object))
@@ -262,7 +263,8 @@ class _Contents:
         self._limit = self._limit or self._most()
         if len(self._files) > self._limit:
             raise CorruptionError(
-                f"the metadata lists at least {len(self._files)} files, of which most are missing"
+                f"the metadata lists at least {len(self._files)} files, of which most are "
+                "missing; the backup is corrupt or was not copied completely"
             )
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
@@ -273,7 +275,7 @@ class _Contents:
         self._objects.setdefault(index, []).append(found)
 
     def add_schema(self, entry: SchemaEntry) -> None:
-        """Keep a schema until the size limit is reached; br may write a very large number."""
+        """Keep a table schema in memory, unless the kept schemas already exceed the size limit."""
         if self._schema_bytes <= MAX_INLINE_BYTES:
             self._schema_bytes += len(entry.encoded)
             self._schemas.append(entry.encoded)

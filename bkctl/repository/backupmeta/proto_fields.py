@@ -30,11 +30,14 @@ def iter_fields(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field
 
 
 def take_entry(kind: type[_Message], stream: ByteStream, field: wire.Field, where: str) -> _Message:
-    """Read and parse the small nested message in `field`."""
+    """Read a nested protobuf message from `field` and parse it as type `kind`.
+
+    Raise CorruptionError if the message is invalid or larger than 1 MiB.
+    """
     if field.size > _MAX_ENTRY_BYTES:
         raise CorruptionError(
-            f"{where}: a metadata entry has {field.size} bytes, more than the limit of "
-            f"{_MAX_ENTRY_BYTES}"
+            f"{where}: the file is corrupt: a metadata entry has {field.size} bytes, more than "
+            f"the limit of {_MAX_ENTRY_BYTES}"
         )
     return parsed(kind, stream.take(field.size), where)
 

@@ -29,7 +29,10 @@ class StatsObject(Struct, frozen=True):
 
 
 class SchemaEntry(Struct, frozen=True):
-    """An encoded Schema message without statistics; `has_table` is False for an empty database."""
+    """The schema of one table or database in backupmeta, as an encoded protobuf message.
+
+    Inline table statistics are removed from `encoded`. `has_table` is False for an empty database.
+    """
 
     encoded: bytes
     has_table: bool
@@ -37,7 +40,7 @@ class SchemaEntry(Struct, frozen=True):
 
 
 def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
-    """Read the Schema message that ends at the offset `end`."""
+    """Read one table or database schema from backupmeta, up to the stream offset `end`."""
     kept = bytearray()
     has_table = False
     statistics: list[StatsObject] = []

@@ -50,13 +50,20 @@ class Sink(Protocol):
         """Record the name of a data or index file, and return whether it is new."""
 
     def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
-        """Receive a validated file entry; `index` is the field of its index, or 0 if inline."""
+        """Receive the validated backupmeta entry of one SST file.
+
+        `index` is the protobuf field number of the index that lists the file, or 0 if backupmeta
+        lists it directly.
+        """
 
     def add_raw_range(self, raw_range: backup_pb2.RawRange) -> None:
         """Receive a validated RawKV range."""
 
     def add_object(self, entry: backup_pb2.File, index: int) -> None:
-        """Receive the entry of an index file; schema and DDL index files are not opened."""
+        """Receive the entry that names one metadata index file of the backup.
+
+        The parser does not open the index files that hold schemas or DDL jobs.
+        """
 
     def add_schema(self, entry: SchemaEntry) -> None:
         """Receive the schema of a table or of an empty database."""
@@ -95,15 +102,16 @@ class _Walk:
                 head += field.encoded
                 if len(head) + field.size > _MAX_HEAD_BYTES:
                     raise CorruptionError(
-                        f"{self._source}: the header fields exceed the limit of "
-                        f"{_MAX_HEAD_BYTES} bytes"
+                        f"{self._source}: the file is corrupt: the header fields exceed the limit "
+                        f"of {_MAX_HEAD_BYTES} bytes"
                     )
                 head += stream.take(field.size)
             elif field.is_bytes and number in _INDEXES:
                 indexes.append((number, field.start, field.start + field.size))
                 if len(indexes) > MAX_INDEX_DEPTH:
                     raise CorruptionError(
-                        f"{self._source}: the metadata has more than one index of the same kind"
+                        f"{self._source}: the metadata has more than one index of the same kind, "
+                        "so it is corrupt"
                     )
             elif field.is_bytes and number == _FILES:
                 self._file(take_entry(backup_pb2.File, stream, field, self._source))
@@ -129,7 +137,10 @@ class _Walk:
                 "supports 0 and 1); the backup is corrupt or was written by a newer program"
             )
         if message.api_version not in API_NAMES:
-            raise CorruptionError(f"{self._source}: unknown API version {message.api_version}")
+            raise CorruptionError(
+                f"{self._source}: unknown API version {message.api_version}; the backup is "
+                "corrupt or was written by a newer program"
+            )
         if message.backup_schema_version > _LATEST_SCHEMA_VERSION:
             raise CorruptionError(
                 f"{self._source}: the backup requires support for schema version "
@@ -173,7 +184,8 @@ class _Walk:
             return
         if depth == MAX_INDEX_DEPTH:
             raise CorruptionError(
-                f"{self._source}: the index is nested more than {MAX_INDEX_DEPTH} levels deep"
+                f"{self._source}: the file is corrupt: the index is nested more than "
+                f"{MAX_INDEX_DEPTH} levels deep"
             )
         stream = stored.part(start, end)
         for field in iter_fields(stream, end, where):
@@ -197,11 +209,14 @@ class _Walk:
             self._bytes += stored.size
             if self._objects > MAX_INDEX_OBJECTS or self._bytes > MAX_META_BYTES:
                 raise CorruptionError(
-                    f"{self._source}: the index has more than {MAX_INDEX_OBJECTS} objects or "
-                    f"{MAX_META_BYTES} bytes"
+                    f"{self._source}: cannot read the backup metadata: the index has more than "
+                    f"{MAX_INDEX_OBJECTS} objects or {MAX_META_BYTES} bytes"
                 )
             if entry.sha256 and stored.sha256() != entry.sha256:
-                raise CorruptionError(f"{where} does not have the SHA-256 that was recorded for it")
+                raise CorruptionError(
+                    f"{where} does not have the SHA-256 that was recorded for it; the backup "
+                    "metadata is corrupt"
+                )
             self._node(stored, 0, stored.size, where, depth + 1)
 
     def _register_entry(self, entry: backup_pb2.File) -> str:
@@ -212,11 +227,13 @@ class _Walk:
         except StorageError as e:
             raise CorruptionError(f"{self._source}: {e}") from None
         if not self._sink.is_new(name):
-            raise CorruptionError(f"{self._source}: the metadata lists {name} twice")
+            raise CorruptionError(
+                f"{self._source}: the metadata lists {name} twice, so it is corrupt"
+            )
         if len(entry.sha256) not in (0, _SHA256_SIZE):
             raise CorruptionError(
                 f"{self._source}: {name}: the recorded SHA-256 has {len(entry.sha256)} bytes "
-                "instead of 32"
+                "instead of 32; the backup metadata is corrupt"
             )
         return name
 
@@ -232,7 +249,8 @@ class _Walk:
         _check_cf(file.cf, where)
         if len(file.content) not in (0, _CONTENT_SIZE):
             raise CorruptionError(
-                f"{where}: the recorded content hash has {len(file.content)} bytes instead of 32"
+                f"{where}: the recorded content hash has {len(file.content)} bytes instead of 32; "
+                "the backup metadata is corrupt"
             )
         try:
             self._sink.add_file(file, self._index)
@@ -251,9 +269,15 @@ class _Walk:
 
 def _check_number(value: int, what: str, where: str) -> None:
     if value >= _MAX_NUMBER:
-        raise CorruptionError(f"{where}: the recorded {what} of {value} is implausibly large")
+        raise CorruptionError(
+            f"{where}: the recorded {what} of {value} is implausibly large; the backup "
+            "metadata is corrupt"
+        )
 
 
 def _check_cf(cf: str, where: str) -> None:
     if len(cf) > _MAX_CF_LENGTH or not cf.isprintable():
-        raise CorruptionError(f"{where}: {cf[:80]!a} is not a valid column family name")
+        raise CorruptionError(
+            f"{where}: {cf[:80]!a} is not a valid column family name; the backup metadata is "
+            "corrupt"
+        )

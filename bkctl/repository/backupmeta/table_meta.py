@@ -42,13 +42,13 @@ class IndexObject(Struct, frozen=True):
 
 
 class TableNotes(Struct, frozen=True):
-    """The table-related metadata of a backup.
+    """The part of a backup's metadata that br needs to restore TiDB tables.
 
-    `schemas` are encoded Schema messages, up to a size limit and without those in `schema_objects`.
-    `beside` names the data files that are hidden from br. `file_objects` and `beside_objects` are
-    the index files, if any, that list the data files; `ddl_objects` hold the DDL jobs of br's
-    incremental backups. `policies` are PolicyInfos as JSON. `new_collations` is "True" or "False",
-    as in mysql.tidb.
+    `schemas` are encoded Schema messages, up to a size limit; further schemas are in the index
+    files `schema_objects`. `beside` names the SST files that hold no table data and are hidden from
+    br. `file_objects` and `beside_objects` are the index files, if any, that list the SST files.
+    `ddl_objects` hold the DDL jobs of br's incremental backups. `policies` are placement policies
+    as JSON. `new_collations` is "True" or "False", as in mysql.tidb.
     """
 
     schemas: tuple[bytes, ...] = ()
@@ -78,11 +78,17 @@ class MetaWriter:
         self.names: list[str] = []
 
     def open(self, kind: str) -> MetaEntries:
-        """Start collecting entries of one kind; finish one kind before opening the next."""
+        """Return a collector for the backup's SST file entries or schema entries, as `kind` says.
+
+        Close one collector before opening the next.
+        """
         return MetaEntries(self, kind)
 
     def put(self, kind: str, node: backup_pb2.MetaFile) -> IndexObject:
-        """Write an index file and return its entry. As in br, all kinds share one numbering."""
+        """Write a metadata index file, and return its name, SHA-256 and size.
+
+        As in br, index files of all kinds are numbered in one sequence.
+        """
         data = node.SerializeToString(deterministic=True)
         name = f"backupmeta.{kind}.{len(self.names) + 1:09d}"
         self.names.append(name)
@@ -96,7 +102,10 @@ class MetaWriter:
 
 
 class MetaEntries:
-    """Collects metadata entries of one kind; `left` has those not written to index files."""
+    """Collects a backup's SST file entries or schema entries, spilling them to index files.
+
+    `left` holds the entries that have not been written to an index file.
+    """
 
     def __init__(self, meta_writer: MetaWriter, kind: str) -> None:
         self._meta_writer, self._kind = meta_writer, kind

@@ -99,8 +99,9 @@ class Chains:
 
     @property
     def roots(self) -> tuple[ChainNode, ...]:
-        """The roots of all trees, oldest first: full and RawKV backups, orphans and other
-        directories.
+        """The backups that have no base in the repository, oldest first, with their dependents.
+
+        These include full backups, orphans, and directories that are not usable backups.
         """
         children: dict[str, list[BackupSummary]] = {}
         for name, base in self._bases.items():
@@ -117,7 +118,7 @@ class Chains:
         return backup.name in self._orphans
 
     def base_of(self, backup: BackupSummary) -> BackupSummary | None:
-        """Return an incremental backup's base; None if it is missing or none is needed."""
+        """Return the base backup of `backup`, or None if the base is missing or none is needed."""
         return self._bases.get(backup.name)
 
     def chain_of(self, backup: BackupSummary) -> list[BackupSummary]:
@@ -167,7 +168,11 @@ class Chains:
     def find(
         self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """Return a finished backup as `look_up` does; raise UsageError if it is unfinished."""
+        """Return the finished backup called `name`, or the newest complete backup for `latest`.
+
+        Raise UsageError if there is no such backup or it is unfinished. The options are those of
+        `look_up`.
+        """
         backup = self.look_up(name, prefer_whole=prefer_whole, store_id=store_id)
         if backup.state is BackupState.UNFINISHED:
             by = f" (started by {backup.claimed_by})" if backup.claimed_by else ""
@@ -178,7 +183,10 @@ class Chains:
         return backup
 
     def store_state(self, backup: BackupSummary) -> int:
-        """Rank a backup among those with the same commits; see `store_states`."""
+        """Return a number that orders backups that contain the same commits.
+
+        The number is larger for a backup that saw its stores at later RocksDB sequence numbers.
+        """
         return self._states.get(backup.name, 0)
 
     def find_at(
@@ -269,7 +277,10 @@ class Chains:
 
 
 def check_has_snapshot(where: str, backup: BackupSummary) -> None:
-    """Raise UsageError for a log backup, and for a backup whose metadata needs another key."""
+    """Raise UsageError if a backup cannot be read as a snapshot of the data.
+
+    This applies to br log backups, and to backups whose metadata cannot be decrypted.
+    """
     if backup.state is BackupState.ENCRYPTED:
         raise UsageError(f"{where}: backup {backup.name} is {backup.remark}")
     if backup.state is BackupState.LOG:
@@ -280,7 +291,10 @@ def check_has_snapshot(where: str, backup: BackupSummary) -> None:
 
 
 def _scope_fit(base: BackupFacts, facts: BackupFacts) -> tuple[int, bool]:
-    """Rank a possible base: by how few tables it is missing, then by having the same scope."""
+    """Return a sort key for how well a candidate base backup matches an incremental backup.
+
+    A candidate ranks higher if it is missing fewer tables, and then if it has the same scope.
+    """
     tables, theirs = facts.br_tables, base.br_tables
     if tables is None:
         return -(theirs is not None), base.tables == facts.tables
@@ -323,9 +337,10 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 
 
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
-    """Return whether `base` is the base that `facts` records, or was merged from that base.
+    """Return whether `base` is the backup that an incremental backup recorded as its base.
 
-    A different backup that reuses the name does not match.
+    A backup that was merged from the recorded base also matches. A different backup that reuses the
+    name does not.
     """
     own = base.facts
     if facts.base not in (base.name, *own.same_as):

@@ -46,11 +46,13 @@ _NO_REPORT = "its report.json, which records the covered keys, is missing"
 
 
 class ChainLink(Struct, frozen=True):
-    """The coverage of one backup: the keys that it covers, and the requested `window` of keys.
+    """The key ranges that one backup contributes to its backup chain.
 
-    `lineages` record the state of its stores, and `contents` the digests of its chain's data.
-    `is_of_tables` marks a backup of br, whose `window` is the keys of its tables. `possibly_new`
-    pairs the keys of a table with those of its partitions that may be newer than the base backup.
+    `covered` lists the ranges that the backup contains, and `window` is the keys that were
+    requested. `lineages` record the state of the stores, and `contents` are digests of the chain's
+    data. `is_of_tables` marks a table backup taken by br, whose `window` is the keys of its tables.
+    Each entry of `possibly_new` has the keys of a table and the keys of its partitions that may be
+    newer than the base backup.
     """
 
     name: str
@@ -74,10 +76,11 @@ class ChainLink(Struct, frozen=True):
 
 
 class Hole(Struct, frozen=True):
-    """A gap: keys for which a chain is incomplete because the backup `lacking` left them out.
+    """A set of keys that a backup chain cannot restore, because one backup left them out.
 
-    The backup `other` has files for these keys. It is either older and therefore stale, or newer
-    and has changes without their base. `what` describes the keys and the reason.
+    `lacking` names that backup. `other` names a backup that has files for these keys: either an
+    older one with stale data, or a newer one with only changes. `what` describes the keys and the
+    reason.
     """
 
     keys: KeySet
@@ -93,11 +96,12 @@ class Hole(Struct, frozen=True):
 
 
 class ChainCoverage(Struct, frozen=True):
-    """The keys for which a chain is complete (`complete_keys`) at its end timestamp.
+    """Describes which keys a backup chain can restore, and from which of its backups.
 
-    `usable` has, for each backup, the keys for which its files are used. `holes` are the gaps, and
-    `uncovered` the requested keys that no backup covers. `through` has the recovery points. `scope`
-    is the keys of the tables if br took the last backup, and otherwise all keys.
+    `complete_keys` can be restored as of the chain's end timestamp. `usable` has, for each backup,
+    the keys for which its files are used. `holes` are the gaps in the chain. `uncovered` are the
+    requested keys that no backup covers. `through` has the recovery points. `scope` is the keys of
+    the tables if br took the last backup, and otherwise all keys.
     """
 
     complete_keys: KeySet
@@ -111,7 +115,11 @@ class ChainCoverage(Struct, frozen=True):
 def link_of(
     backup_dir: BackupDir, meta: BackupMeta, report: Report | None, window: KeyRange | None
 ) -> ChainLink:
-    """Return the keys that a backup covered. Raise StorageError."""
+    """Return the key ranges that one backup contributes to its backup chain.
+
+    `window` is the requested key range, or None for all keys. Raise StorageError if the storage
+    fails.
+    """
     name = backup_dir.name
     if is_by_br_of_tables(meta.br_version, is_raw_kv=meta.is_raw_kv, is_txn_kv=meta.is_txn_kv):
         is_empty = bool(meta.br_version) and not meta.files
@@ -147,7 +155,7 @@ def link_of(
 
 
 def _link_of_tables(name: str, meta: BackupMeta, scope: TableScope) -> ChainLink:
-    """Return the link of a backup of tables that br took."""
+    """Return the key ranges that a br table backup contributes to its backup chain."""
     first_key = meta.files[0].start_key if meta.files else b""
     in_keyspace = meta.api_version == API_V2 and first_key.startswith(b"x")
     keys_of = partial(keys_of_ids, keyspace=first_key[:_KEYSPACE_SIZE] if in_keyspace else b"")
@@ -187,9 +195,10 @@ def _is_own(meta: BackupMeta) -> bool:
 
 
 class ChainSoFar(Struct, frozen=True):
-    """The coverage of a chain up to its `last` backup. It has some data for the keys in `known`.
+    """The key coverage of a backup chain, accumulated from its first backup up to `last`.
 
-    `all_holes` are all gaps that it ever had, including those that a later backup filled.
+    `known` are the keys for which the chain has any data. `all_holes` are all gaps found so far,
+    including those that a later backup filled.
     """
 
     last: ChainLink | None = None
@@ -218,14 +227,17 @@ class ChainSoFar(Struct, frozen=True):
         return ChainSoFar(link, complete_keys, known, holes, self.through.after(link.covered))
 
     def _within(self, keys: KeySet) -> ChainSoFar:
-        """Forget all other keys: their tables were dropped, or are outside the chain's scope."""
+        """Return this coverage restricted to `keys`, the keys of the next br backup's tables."""
         holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
         return replace(
             self, complete_keys=self.complete_keys & keys, known=self.known & keys, all_holes=holes
         )
 
     def _with_new_partitions(self, link: ChainLink) -> ChainLink:
-        """Mark as complete in `link` the partitions that were added to tables of the chain."""
+        """Return the next backup's coverage with newly added partitions marked as full data.
+
+        A partition that was added after the base backup needs no data from earlier backups.
+        """
         candidates = KeySet.of(
             keys
             for table, partitions in link.possibly_new
@@ -244,7 +256,7 @@ class ChainSoFar(Struct, frozen=True):
 
     @property
     def holes(self) -> tuple[Hole, ...]:
-        """The gaps that remain."""
+        """The gaps in the backup chain that no later backup has filled."""
         return tuple(
             replace(each, keys=left)
             for each in self.all_holes

@@ -39,7 +39,11 @@ class FileOrigin(Struct, frozen=True):
 
 
 class Totals(Struct, frozen=True):
-    """Sums of files, key-value pairs, uncompressed key and value bytes, and stored bytes."""
+    """The summed statistics of a set of backup files.
+
+    `total_kvs` counts key-value pairs, `total_bytes` is their uncompressed size, and `size` is the
+    stored size of the files.
+    """
 
     files: int = 0
     total_kvs: int = 0
@@ -57,14 +61,17 @@ class Totals(Struct, frozen=True):
 
 
 class FamilyTotals(Struct, frozen=True):
-    """The totals of the files of one column family."""
+    """The number, record count and size of a backup's files in one column family."""
 
     cf: str
     totals: Totals
 
 
 class RegionTotals(Struct, frozen=True):
-    """The totals of the files of one Region on one store; `keys` spans all of these files."""
+    """The number, record count and size of a backup's files for one Region on one store.
+
+    `keys` is the smallest key range that contains all of these files.
+    """
 
     store_id: int
     region_id: int
@@ -84,7 +91,10 @@ def parse_origin(file_name: str) -> FileOrigin | None:
 
 
 def file_column_family(file: BackupFile) -> str:
-    """Return a file's column family from backupmeta, else from its name, else `default`."""
+    """Return the column family of a backup file.
+
+    If backupmeta records none, it is taken from the file name. The last fallback is `default`.
+    """
     origin = parse_origin(file.name)
     return file.cf or (origin.cf if origin else "") or "default"
 
@@ -98,7 +108,7 @@ def total(files: Iterable[BackupFile]) -> Totals:
 
 
 def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
-    """Return the totals per column family, sorted by name."""
+    """Sum the counts and sizes of backup files per column family, sorted by its name."""
     by_family: dict[str, Totals] = {}
     for file in files:
         cf = file_column_family(file)
@@ -107,7 +117,10 @@ def total_by_family(files: Iterable[BackupFile]) -> list[FamilyTotals]:
 
 
 def total_by_region(files: Iterable[BackupFile]) -> list[RegionTotals]:
-    """Return the totals per Region in key order, skipping files whose Region is unknown."""
+    """Sum the counts and sizes of backup files per Region, in key order.
+
+    Files whose names do not identify a Region are skipped.
+    """
     by_region: dict[tuple[int, int, int], RegionTotals] = {}
     for file in files:
         origin = parse_origin(file.name)

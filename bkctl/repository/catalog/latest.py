@@ -29,7 +29,10 @@ def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
 
 
 def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
-    """Leave out br's backups of selected databases if there is a backup of the entire cluster."""
+    """Return the backups without br's per-database and per-table ones.
+
+    They are removed only if the list also has a backup of the entire cluster.
+    """
     if not any(backup.facts.scope.is_unlimited for backup in backups):
         return backups
     return [backup for backup in backups if not backup.facts.scope.is_br_subset]
@@ -53,7 +56,11 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
 
 
 def scope_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
-    """Yield warnings if `chosen` is older than a narrower backup, or narrower than another one."""
+    """Yield warnings about backups that contain different tables or keys than `chosen`.
+
+    One warning names a newer backup that has only some of the data. Another names a backup that may
+    have data that `chosen` does not have.
+    """
     scope, end_ts = chosen.facts.scope, chosen.facts.end_ts or 0
     others = [backup for backup in reversed(oldest_first) if backup.facts.scope != scope]
     for other in others:

@@ -203,7 +203,10 @@ class _Summaries:
             return summary
         return damaged(
             folder.name,
-            ("the text fields of its metadata exceed the memory limit for listing the repository"),
+            (
+                "cannot list this backup: the text fields of its metadata exceed the memory "
+                "limit for listing the repository"
+            ),
         )
 
     def summarize_or_report(self, folder: BackupDir) -> BackupSummary:

@@ -82,10 +82,11 @@ def load_chain(
     backups: Sequence[BackupSummary | str],
     load: Callable[[BackupDir], LoadedBackup | None] = load_backup,
 ) -> LoadedChain:
-    """Load a chain from the summaries or the names of its backups, oldest first.
+    """Load the metadata and reports of a backup chain, given its backups oldest first.
 
-    Raise as `load_backup` does. A caller that collects all problems instead passes its own `load`;
-    a backup for which that returns None is left out.
+    By default, raise CorruptionError for a corrupt backup and UsageError for a missing one. A
+    caller that collects all problems passes its own `load` function instead. A backup for which
+    `load` returns None is left out.
     """
     names = [each if isinstance(each, str) else each.name for each in backups]
     loaded = read_many(lambda name: load(open_backup(storage, name)), names)

@@ -91,7 +91,8 @@ def _read_checkpoint(backup_dir: BackupDir, name: str) -> int:
     data = _read_small(backup_dir, name)
     if len(data) != _CHECKPOINT_SIZE:
         raise CorruptionError(
-            f"{backup_dir.where}: {name} has {len(data)} bytes, but a checkpoint has 8"
+            f"{backup_dir.where}: {name} has {len(data)} bytes, but a checkpoint has 8; the log "
+            "backup is corrupt"
         )
     return int.from_bytes(data, "little")
 
@@ -102,5 +103,8 @@ def _read_truncation(backup_dir: BackupDir) -> int:
     except NotFoundError:
         return 0
     if not text.isdigit() or int(text) > MAX_TS:
-        raise CorruptionError(f"{backup_dir.where}: {LOG_TRUNCATION_NAME} is not a timestamp")
+        raise CorruptionError(
+            f"{backup_dir.where}: {LOG_TRUNCATION_NAME} is not a timestamp; the log backup is "
+            "corrupt"
+        )
     return int(text)

@@ -1,4 +1,4 @@
-"""Compute the totals of a backupmeta by streaming it, because it may list millions of files."""
+"""Sum the file counts and sizes in a backupmeta as a stream, as it may list millions of files."""
 
 from __future__ import annotations
 
@@ -60,11 +60,17 @@ class MetaTotals(Struct, frozen=True):
 
 
 def read_meta_totals(backup_dir: BackupDir) -> MetaTotals:
-    """Read a backup's totals from its backupmeta. Raise as `BackupDir.load_meta` does."""
+    """Read a backup's file count, sizes and header properties from its backupmeta.
+
+    Raise UsageError if the backup is missing or unfinished, and CorruptionError if its metadata is
+    corrupt.
+    """
     sums = _Sums()
     head, sha256 = backup_dir.walk_meta(sums)
     if sums.has_duplicate_names():
-        raise CorruptionError(f"{backup_dir.where}: {META_NAME}: the metadata lists a file twice")
+        raise CorruptionError(
+            f"{backup_dir.where}: {META_NAME}: the metadata lists a file twice, so it is corrupt"
+        )
     by_br = is_by_br_of_tables(head.br_version, is_raw_kv=head.is_raw_kv, is_txn_kv=head.is_txn_kv)
     is_log = by_br and bool(head.start_version) and not (head.end_version or sums.files)
     tables = None
@@ -135,6 +141,8 @@ class _Sums:
         self.raw_ranges += 1
         self.families.add(raw_range.cf)
         if len(self.families) > _MAX_FAMILIES:
-            raise CorruptionError(f"the metadata lists more than {_MAX_FAMILIES} column families")
+            raise CorruptionError(
+                f"the metadata lists more than {_MAX_FAMILIES} column families, so it is corrupt"
+            )
         if self.raw_ranges == 1:
             self.window = KeyRange(raw_range.start_key, raw_range.end_key)

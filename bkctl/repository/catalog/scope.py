@@ -11,10 +11,11 @@ _ALL_KEYS = KeyRange(b"", b"")
 
 
 class BackupScope(Struct, frozen=True):
-    """A key range and table filters if bkctl took the backup, or databases and tables if br did.
+    """Describes which of the cluster's data a backup was meant to contain.
 
-    `key_range` is None if the backup does not record one. `filters` is its `--filter` options as
-    one text. `tables` is None unless br took it with `backup full`, `db` or `table`.
+    A bkctl backup may be limited by `key_range` (None if not recorded) and by `filters`, its
+    `--filter` options joined into one string. `tables` is set only for backups taken with `br
+    backup full`, `db` or `table`.
     """
 
     key_range: KeyRange | None = None
@@ -23,26 +24,26 @@ class BackupScope(Struct, frozen=True):
 
     @property
     def has_key_limits(self) -> bool:
-        """Whether it is limited by a start key or an end key."""
+        """Whether the backup was limited by a start key or an end key."""
         return self.key_range not in (None, _ALL_KEYS)
 
     @property
     def has_own_limits(self) -> bool:
-        """Whether bkctl took it with key limits or with `--filter`."""
+        """Whether bkctl took the backup with a start key, an end key or `--filter`."""
         return self.has_key_limits or bool(self.filters)
 
     @property
     def is_br_subset(self) -> bool:
-        """Whether br took it of selected databases or tables, and not of the entire cluster."""
+        """Whether br backed up only selected databases or tables instead of the entire cluster."""
         return self.tables is not None and not self.tables.is_cluster
 
     @property
     def is_unlimited(self) -> bool:
-        """Whether nothing indicates that data of the cluster was left out."""
+        """Whether the backup has no key limits, table filters or br database selection."""
         return not (self.has_own_limits or self.is_br_subset)
 
     def describe(self) -> str:
-        """Return a short phrase for messages, such as `all keys`."""
+        """Describe the backup's keys or tables for a message, as in `all keys`."""
         if self.tables is not None:
             return self.tables.describe()
         limits = [f"tables that fit {self.filters}"] if self.filters else []

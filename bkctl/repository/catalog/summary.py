@@ -154,7 +154,10 @@ class BackupFacts(Struct, frozen=True):
 
     @property
     def has_plain_pairs(self) -> bool:
-        """Whether it holds RawKV data without timestamps, so changes are found by comparison."""
+        """Whether the backup holds RawKV data without timestamps (API V1 or V1TTL).
+
+        Changes to such data can be found only by comparing it with the base backup.
+        """
         return self.mode == "raw" and self.api_version in (API_V1, API_V1TTL)
 
     @property
@@ -198,16 +201,15 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the backup is complete and was not taken with keys missing
-        from a corrupt store.
-        """
+        """Whether the backup is complete and no keys are missing due to store corruption."""
         return self.is_complete and not self.facts.is_partial
 
     @property
     def as_of(self) -> int:
-        """The backup's end timestamp, or its creation time if the end was then in the future.
+        """The TSO that orders backups with the same recovery point.
 
-        It orders backups with equal `reach`, between which keys may have vanished without a commit.
+        It is the backup's end timestamp. If that was still in the future when the backup was
+        created, the creation time is used instead.
         """
         end_ts = self.facts.end_ts or 0
         if not 0 < self.created * 1000 < physical_ms(end_ts):
@@ -220,7 +222,10 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def weight(self) -> int:
-        """The bytes by which the summary's text fields exceed their typical size."""
+        """The size of the summary's text fields beyond a typical allowance, in bytes.
+
+        It is used to limit the memory needed for listing a repository.
+        """
         claim, facts = self.claim or Claim(), self.facts
         texts = (
             *self.marks.tags,
@@ -241,8 +246,9 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def claimed_by(self) -> str:
-        """The known parts of `host HOST, pid PID, since TIME` for the run that
-        started the backup.
+        """A description of the run that started the backup: `host HOST, pid PID, since TIME`.
+
+        Unknown details are left out.
         """
         claim = self.claim or Claim()
         parts = (
@@ -330,7 +336,10 @@ def _summarize_log(
 def _why_unfinished(
     backup_dir: BackupDir, claim: Claim | None, report: Report | None, remark: str
 ) -> str:
-    """Return the remark for a directory without backupmeta; `remark` is an earlier finding."""
+    """Return the explanation that is listed for a directory without backupmeta.
+
+    `remark` describes a problem that was already found in the directory, or is empty.
+    """
     if claim is not None and claim.is_deleted:
         return "deletion of this backup was interrupted; run bkctl prune to finish it"
     if remark:
@@ -358,14 +367,17 @@ def _with_stored_files(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts
 
 
 def _parts_remark(backup_dir: BackupDir) -> str:
-    """Return a remark that counts the per-store backups of a backup that is not sealed."""
+    """Return a remark on how many per-store backups are waiting for `bkctl seal`."""
     names = (info.name for info in backup_dir.list_files())
     count = sum(f"/{PARTS_FOLDER}/" in name and name.endswith(".state") for name in names)
     return f"per-store backups: {count}, not sealed yet (run bkctl seal to finalize the backup)"
 
 
 def _read_figures(backup_dir: BackupDir, size: int) -> MetaTotals:
-    """Read a backup's totals; large backupmeta files are read one at a time to save memory."""
+    """Read a backup's file count and sizes from its backupmeta file of `size` bytes.
+
+    Only one thread at a time reads a large file, to save memory.
+    """
     with contextlib.nullcontext() if size < _LARGE_META else _reading_large:
         return read_meta_totals(backup_dir)
 
@@ -422,7 +434,10 @@ def parse_claim(data: bytes | None) -> Claim | None:
 
 
 def _joined(texts: object) -> str:
-    """Return a string that identifies a list of strings; empty if `texts` is not such a list."""
+    """Join a list of table filters into one string, which is hashed if it is very long.
+
+    Return "" if `texts` is not a non-empty list.
+    """
     if not isinstance(texts, list) or not texts:
         return ""
     text = " ".join(map(repr, texts))

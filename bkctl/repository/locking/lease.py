@@ -34,12 +34,12 @@ class LockLostError(StorageError):
 
 
 class Timing(Struct, frozen=True):
-    """The lock's intervals in seconds, and the clock functions that measure them.
+    """The time intervals of a repository lock, in seconds, and the clocks that measure them.
 
-    A holder sends a heartbeat every `heartbeat` seconds and counts as dead after `dead_after`
-    without one, which is polled every `poll`. Releasing may take up to `release`; after that the
-    lock is left to be taken over. A run that backed off from a conflict retries after about
-    `again`.
+    The holder renews the lock every `heartbeat` seconds. It counts as dead after `dead_after`
+    seconds without a renewal. A waiting run reads the lock every `poll` seconds. Releasing the lock
+    may take up to `release` seconds. A run that backed off from a conflict retries after about
+    `again` seconds.
     """
 
     heartbeat: float = 20.0
@@ -53,9 +53,10 @@ class Timing(Struct, frozen=True):
 
 
 class Lockable(Struct, frozen=True):
-    """A lockable resource: `name` is the lock object and `what` describes it in messages.
+    """Describes what a repository lock protects, and which other locks conflict with it.
 
-    `rivals` is another lock object that conflicts with it, or a directory of them (ending in `/`).
+    `name` is the name of the lock file, and `what` describes the protected resource in messages.
+    `rivals` is the name of a conflicting lock file, or of a directory of them (ending in `/`).
     """
 
     name: str
@@ -121,10 +122,11 @@ class RepositoryLock:
         return True
 
     def find_dead(self, *, as_rival: bool = False) -> bytes | None:
-        """Return the lock's contents if its holder is dead, or None if the lock does not exist.
+        """Return the contents of the lock file if its holder is dead, or None if there is no lock.
 
-        With `as_rival`, a lock that is being removed also counts as absent. This may wait as
-        `acquire` does. Raise RepositoryLockedError if the holder is alive.
+        With `as_rival`, a lock that another run is removing also counts as absent. A lock that
+        looks stale is watched for up to `dead_after` seconds. Raise RepositoryLockedError if the
+        holder is alive.
         """
         seen = self._read()
         if seen is None or (as_rival and parse_holder(seen).is_clearing):
@@ -189,7 +191,7 @@ class RepositoryLock:
         )
 
     def renew(self) -> None:
-        """Send a heartbeat. Once the lock is lost, always raise LockLostError."""
+        """Renew the repository lock by writing a heartbeat. Raise LockLostError if it was lost."""
         with self._threads:
             if self._lost is not None:
                 raise self._lost

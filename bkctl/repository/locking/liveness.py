@@ -20,9 +20,10 @@ _RECENT = 3 * Timing().dead_after
 
 
 def is_running(storage: Storage, claim: bytes, cluster_id: int, store_id: int) -> bool | None:
-    """Return whether the backup with the backup.lock contents `claim` is running; None if unknown.
+    """Return whether a process is still writing an unfinished backup, or None if that is unknown.
 
-    `store_id` is 0 for a backup of several stores. Raise StorageError if the storage fails.
+    `claim` is the contents of the backup's backup.lock file. `store_id` is 0 for a backup of
+    several stores. Raise StorageError if the storage fails.
     """
     starter = parse_holder(claim)
     if not starter.boot_id:

@@ -38,10 +38,11 @@ class Life(Enum):
 
 
 class Holder(Struct, frozen=True):
-    """The contents of a lock object; missing or invalid fields are empty or 0.
+    """The process that holds a repository lock, as recorded in the lock file.
 
-    `heartbeat` increases while the holder runs. `is_clearing` means that it took over a stale lock
-    only to remove it. Times come from the holder's clock and are only for display.
+    Missing or invalid fields are empty or 0. `heartbeat` increases while the process runs.
+    `is_clearing` means that the process took over a stale lock only to remove it. Times come from
+    the holder's clock.
     """
 
     bkctl: str = ""
@@ -103,7 +104,10 @@ class Holder(Struct, frozen=True):
 
 
 def this_process(command: str, now: float) -> Holder:
-    """Return a Holder for this process with a new token; `now` is in Unix seconds."""
+    """Return the lock holder record that identifies this process, with a new random token.
+
+    `now` is in Unix seconds.
+    """
     host, boot_id, pid_namespace = _this_place()
     moment = format_time(now)
     return Holder(

@@ -81,7 +81,10 @@ class _Files:
     def entries(
         self, file: BackupFile, start: bytes, opened: contextlib.ExitStack, *, ahead: bool
     ) -> _Pairs:
-        """Iterate over (data key, value) from `start` on; the file is closed with `opened`."""
+        """Iterate over the (data key, value) entries of a backup's SST file, from `start` on.
+
+        The file stays open until the exit stack `opened` is closed.
+        """
         # Prefetch the index (about 1/400 of the file), the properties and the footer.
         end = min(max(_LEAST_END, file.size // 256), _MOST_END)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
@@ -102,9 +105,10 @@ class BackupSnapshot:
         self._defaults = {file.start_key: file for file in files if file.cf == "default"}
 
     def pairs(self, start: bytes, end: bytes) -> _Pairs:
-        """Yield (key, value) of raw user keys in [start, end), in key order.
+        """Yield the backup's key-value pairs in the raw key range [start, end), in key order.
 
-        Raises as `versions` does.
+        Deleted keys are skipped. Raise CorruptionError if a file is corrupt, and StorageError if it
+        cannot be read.
         """
         for version in self.versions(start, end):
             if version.value is not None:
@@ -136,8 +140,8 @@ class BackupSnapshot:
                     default = self._defaults.get(file.start_key)
                     if default is None:
                         raise CorruptionError(
-                            f"{file.name}: the backup has no default CF file for the values "
-                            "of this file"
+                            f"{file.name}: the backup has no default CF file for the values of "
+                            "this file, so the backup is corrupt"
                         )
                     long_values = self._writes.entries(default, wanted, opened, ahead=ahead)
                 yield Version(raw_key, _find(long_values, wanted, file.name), commit_ts)
@@ -185,7 +189,10 @@ class RawSnapshot:
 
 
 def pairs_of_chain(layers: Iterable[tuple[Versions, KeySet]], start: bytes, end: bytes) -> _Pairs:
-    """Yield the key-value pairs at the end of a chain; see `versions_of_chain` for `layers`."""
+    """Yield the key-value pairs in [start, end) that restoring a backup chain would produce.
+
+    `layers` are the backups, oldest first, each with the set of keys to read from it.
+    """
     for _, version in versions_of_chain(layers, start, end):
         if version.value is not None:
             yield version.key, version.value
@@ -213,7 +220,10 @@ def versions_of_chain(
 def _numbered(
     backup: Versions, usable: KeySet, number: int
 ) -> Iterator[tuple[bytes, int, Version]]:
-    """Yield (key, number, version) for the `usable` keys, opening only the files needed."""
+    """Yield a backup's versions of the `usable` keys as (key, number, version) tuples.
+
+    `number` is passed through, to order the backups when their streams are merged.
+    """
     for keys in usable.ranges:
         for version in backup.versions(keys.start_key, keys.end_key):
             yield version.key, number, version
@@ -222,7 +232,10 @@ def _numbered(
 def version_in_chain(
     layers: Sequence[tuple[Versions, KeySet]], raw_key: bytes
 ) -> tuple[int, Version] | None:
-    """Return (backup index, version) for one key's newest version, or None if it has none."""
+    """Look up the newest version of a key in a backup chain.
+
+    Return the index of the backup that has it and the version, or None if no backup has the key.
+    """
     keys = KeyRange(raw_key, raw_key + b"\0")
     for number in range(len(layers) - 1, -1, -1):
         each, usable = layers[number]
@@ -243,5 +256,6 @@ def _find(entries: _Pairs, wanted: bytes, name: str) -> bytes:
                 return value
             break
     raise CorruptionError(
-        f"{name}: the value of {wanted.hex().upper()} is missing from the default CF file"
+        f"{name}: the value of {wanted.hex().upper()} is missing from the default CF file, so the "
+        "backup is corrupt"
     )

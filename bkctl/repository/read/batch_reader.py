@@ -46,12 +46,18 @@ class _RecordLayer(Struct, frozen=True):
 
 
 class ChainRecords:
-    """Reads one column family of a chain, whose backups are named oldest first. Call `close`."""
+    """Reads the records of one column family from a backup chain, in batches.
+
+    The caller must call `close` when it is done.
+    """
 
     def __init__(
         self, storage: Storage, names: Iterable[str], family: str, cipher: Cipher | None
     ) -> None:
-        """Load the metadata of the backups. Raise as `load_chain` does."""
+        """Load the metadata of the backups in `names`, which are ordered oldest first.
+
+        Raise CorruptionError for a corrupt backup and UsageError for a missing one.
+        """
         chain = load_chain(storage, list(names))
         self._layers = [
             _RecordLayer(
@@ -76,8 +82,9 @@ class ChainRecords:
         return ChainScan(self._tables, list(self._pieces(lower, upper)))
 
     def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
-        """Split the range wherever the set of usable layers changes, and yield each with its
-        layers.
+        """Split a data key range wherever the set of backups to read from changes.
+
+        Yield the lower key, the upper key and the backup indexes of each subrange.
         """
         start = decode_data_key(lower) if lower > DATA_PREFIX else b""
         keys = KeyRange(start, b"" if upper >= DATA_END else decode_data_key(upper))
@@ -94,7 +101,7 @@ class ChainRecords:
 
 
 class ChainScan:
-    """Scans a sequence of key ranges, each with its own layers."""
+    """Scans key ranges of a backup chain in order, merging the backups that cover each range."""
 
     def __init__(
         self, tables: _ChainTables, pieces: Sequence[tuple[bytes, bytes, frozenset[int]]]
@@ -119,7 +126,7 @@ class ChainScan:
 
 
 class _File(LiveFile, frozen=True):
-    """A backup file that the store's scanner can read. Messages use its name in the backup."""
+    """A backup's SST file, described as a RocksDB file so that the store scanner can read it."""
 
     stored_as: str = ""
 
@@ -134,7 +141,10 @@ def _shown(layer: _RecordLayer, file: BackupFile) -> str:
 
 
 class _ChainTables(Tables):
-    """The SST files of all layers. `levels` are the indexes of the layers to read."""
+    """The SST files of a backup chain, arranged as RocksDB levels with one level per backup.
+
+    `levels` holds the indexes of the backups to read.
+    """
 
     def __init__(self, layers: Sequence[_RecordLayer], family: str, cipher: Cipher | None) -> None:
         super().__init__(Path(), _StoredFiles(layers, cipher))
@@ -164,7 +174,7 @@ class _ChainTables(Tables):
 
 
 class _StoredFiles(SnapshotFiles):
-    """Opens backup files by the names that `_ChainTables` assigns."""
+    """Opens the SST files of a backup chain by names of the form `backup/file`."""
 
     def __init__(self, layers: Sequence[_RecordLayer], cipher: Cipher | None) -> None:
         self._cipher = cipher
@@ -187,7 +197,8 @@ class _StoredFile(FileReader):
         if stored.size != file.size:
             stored.close()
             raise CorruptionError(
-                f"{file.name}: the file has {stored.size} bytes, but backupmeta records {file.size}"
+                f"{file.name}: the file has {stored.size} bytes, but backupmeta records "
+                f"{file.size}; the backup is corrupt"
             )
 
     @property

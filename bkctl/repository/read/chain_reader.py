@@ -72,11 +72,11 @@ class KeyState(str, Enum):
 
 
 class Answer(Struct, frozen=True):
-    """The state of a raw user key. `value` is None unless the key was found.
+    """The result of looking up one raw user key in a backup chain.
 
-    `backup` names the backup that has the key's newest version, if any. `commit_ts` is 0 if it is
-    unknown. `remark` may explain why the key is not covered. `expiry` is the Unix time at which a
-    RawKV pair expires, or 0 for never.
+    `value` is None unless the key was found. `backup` names the backup that has the key's newest
+    version, if any. `commit_ts` is 0 if it is unknown. `remark` may explain why the key is not
+    covered. `expiry` is the Unix time at which a RawKV key expires, or 0 for never.
     """
 
     key: bytes
@@ -161,9 +161,10 @@ class ChainReader:
             return Answer(raw_key, KeyState.NOT_FOUND) if found is None else self._answer(*found)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Answer]:
-        """Yield the existing keys of `[start, end)` in key order. An empty end means infinity.
+        """Yield the keys in `[start, end)` that exist at the end of the backup chain, in order.
 
-        Raise as `get` does.
+        An empty `end` is unbounded. Raise DamagedBackupError for a corrupt backup, UsageError for a
+        missing or wrong encryption key, or StorageError.
         """
         with self._reporting_corruption():
             for number, version in versions_of_chain(self._usable_layers(), start, end):
@@ -186,7 +187,10 @@ class ChainReader:
             return self.found_tables.of(table_id)
 
     def named_keys(self, *texts: str) -> NamedKeys:
-        """Return a parser for keys that start with table names, as of the end of the chain."""
+        """Look up the tables named in the key expressions `texts`, and return a parser for them.
+
+        Table names are resolved as of the end of the backup chain.
+        """
         with self._reporting_corruption():
             return self.found_tables.named(texts)
 
@@ -225,9 +229,7 @@ class ChainReader:
         )
 
     def _is_spanned_by_file(self, raw_key: bytes) -> bool:
-        """Return whether the chain is one full backup with a file that spans, and so covers, the
-        key.
-        """
+        """Return whether the chain is a single full backup with a file whose range has the key."""
         return (
             len(self._layers) == 1
             and not self.is_partial
@@ -263,8 +265,9 @@ class ChainReader:
 
     @contextlib.contextmanager
     def _reporting_corruption(self) -> Iterator[None]:
-        """Convert read errors to DamagedBackupError, unless their cause is a
-        wrong encryption key.
+        """Convert errors from reading the backup's files to DamagedBackupError.
+
+        If the cause is a wrong encryption key, raise UsageError instead.
         """
         try:
             yield
@@ -290,10 +293,12 @@ def open_chain(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> ChainReader:
-    """Open the chain of the backup `name`, of the newest that ends by `at`, or of the newest.
+    """Open a backup chain for reading keys.
 
-    `store_id` limits the choice to one store's backups, unless there is a `name`. Raise UsageError
-    if the backup or its base is missing, DamagedBackupError, or StorageError.
+    The chain ends with the newest backup at or before the TSO `at`, if that is passed. Otherwise it
+    ends with the backup `name`, or by default with the newest backup. `store_id` limits the choice
+    of the newest backup to one store. Raise UsageError if the backup or its base is missing,
+    DamagedBackupError if it is corrupt, or StorageError.
     """
     try:
         is_clear = at is None and store_id is None
@@ -310,7 +315,10 @@ def open_chain(
 
 
 def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
-    """Return the requested backup if it is a full one that can be chosen without the catalog."""
+    """Load the requested backup without listing the repository, if it is a full backup.
+
+    Return None if the repository's catalog is needed to find the backup or its base backups.
+    """
     try:
         if name not in (None, LATEST):
             # A backup at the URL itself may have the same name.

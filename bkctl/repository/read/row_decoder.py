@@ -64,7 +64,7 @@ class RowReader:
         self._tables: dict[int, _TableSchema] = {}
 
     def read(self, answers: Iterable[Answer]) -> Iterator[Entry]:
-        """Yield an Entry for each answer, in the same order."""
+        """Yield each key lookup result in order, with its value decoded if it is a table row."""
         for of, group in _groups(answers):
             table = _TableSchema() if of.table_id is None else self._table(of.table_id)
             if not of.has_rows:
@@ -108,7 +108,7 @@ class RowReader:
 
 
 def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_GroupKey, list[Answer]]]:
-    """Yield batches of consecutive answers that have the same group key."""
+    """Group consecutive key lookup results of the same table into batches for row decoding."""
     group: list[Answer] = []
     size, of = 0, _GroupKey()
     try:

@@ -75,7 +75,10 @@ def tables_at_end(schemas: SchemaReader, newest: BackupDir) -> Iterator[TableInf
 
 
 def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
-    """Return the keys of the selected tables, of mysql.tidb, and all TiDB meta keys."""
+    """Return the keys that a backup with the table filter `wanted` must contain.
+
+    These are the keys of the selected tables, the keys of mysql.tidb, and all TiDB meta keys.
+    """
     keys = keys_of_tables(schemas.all_tables(), wanted)
     with_settings = TableFilter.parse([*wanted.texts, "mysql.tidb"])
     return (
@@ -88,7 +91,10 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
 def tables_of_files(
     backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None = None
 ) -> Iterator[TableInfo]:
-    """Yield the tables defined by the meta keys in a full backup's files, finalized or not."""
+    """Yield the TiDB tables whose schemas are stored in the SST files of a full backup.
+
+    The backup need not be finalized yet.
+    """
     yield from SchemaReader(BackupSnapshot(backup_dir, files, cipher).pairs).all_tables()
 
 

@@ -36,7 +36,11 @@ class ChainTables:
     def __init__(
         self, newest: BackupDir, notes: TableNotes | None, open_schemas: Callable[[], SchemaReader]
     ) -> None:
-        """Search the `newest` backup, whose table metadata is `notes`, and then the meta keys."""
+        """Prepare to search the metadata of the `newest` backup, and then the TiDB meta keys.
+
+        `notes` is the table metadata of that backup. `open_schemas` opens the meta keys of the
+        chain.
+        """
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
         self._unread = self._read()
@@ -58,8 +62,9 @@ class ChainTables:
         return self._by_id[table_id]
 
     def named(self, texts: Sequence[str]) -> NamedKeys:
-        """Look up the tables named in the key expressions `texts`; raise
-        UsageError if none exist.
+        """Look up the tables named in the key expressions `texts`, and return a parser for them.
+
+        Raise UsageError if the backup has no TiDB schemas.
         """
         if self._notes is None or self._schemas.databases:
             names = NamedKeys.read(self._schemas, texts)

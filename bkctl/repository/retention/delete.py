@@ -101,7 +101,7 @@ def _dependents(catalog: Catalog, names: Iterable[str]) -> list[BackupSummary]:
 
 
 def _chain_health(chains: Chains, backup: BackupSummary) -> int:
-    """Rate a backup's chain: 0 if a base is missing, 1 if it is corrupt, otherwise 2."""
+    """Return how intact a backup's chain is: 0 (base missing), 1 (corrupt) or 2 (restorable)."""
     if backup.state is BackupState.UNFINISHED:
         if backup.facts.kind != "incr":
             return 2

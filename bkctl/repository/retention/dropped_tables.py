@@ -31,7 +31,10 @@ _HISTORY_TABLE = "mysql.tidb_ddl_history"
 
 
 class _Dropped(Struct):
-    """The IDs that a backup's jobs dropped. `has_recovery` means that a FLASHBACK undid a drop."""
+    """The IDs of the tables and databases that the DDL jobs recorded in a backup dropped.
+
+    `has_recovery` means that one of the jobs was a RECOVER or FLASHBACK, which undoes a drop.
+    """
 
     table_ids: set[int] = field(default_factory=set)
     database_ids: set[int] = field(default_factory=set)
@@ -39,7 +42,10 @@ class _Dropped(Struct):
 
 
 class DropHistory:
-    """Reads the DDL history of backups on demand. `unreadable` says why one could not be read."""
+    """Determines from the DDL jobs in br's backups whether a table was dropped.
+
+    `unreadable` maps the name of each backup whose jobs could not be read to the error message.
+    """
 
     def __init__(self, storage: Storage, backups: Iterable[BackupSummary]) -> None:
         self._storage = storage
@@ -52,7 +58,10 @@ class DropHistory:
         self.unreadable: dict[str, str] = {}
 
     def was_dropped(self, table: ScopedTable, backup: BackupSummary) -> bool:
-        """Return whether `table` is known to be gone at the end of `backup`. Raise StorageError."""
+        """Return whether a DDL job dropped `table` before the end timestamp of `backup`.
+
+        Return False if no backup records such a job. Raise StorageError if the storage fails.
+        """
         facts = backup.facts
         for source in self._sources:
             theirs = source.facts

@@ -11,10 +11,11 @@ from bkctl.storage.base import ObjectInfo, Storage
 
 
 def deletion_blocker(storage: Storage, objects: Collection[ObjectInfo], now: float) -> str:
-    """Return why a directory with these objects cannot be deleted at `now` (Unix seconds), or "".
+    """Return the reason why a backup directory cannot be deleted yet, or "" if it can be.
 
-    backupmeta is queried separately, because some services omit retention from listings. It was
-    written last, so no other object is retained for longer.
+    `objects` are the files of the directory, and `now` is in Unix seconds. The retention of
+    backupmeta is queried separately, because some services omit retention from listings. That file
+    was written last, so no other file is retained for longer.
     """
     known = list(objects)
     for info in objects:

@@ -61,10 +61,10 @@ WasDropped = Callable[[ScopedTable, BackupSummary], bool]
 
 
 class Verdict(Struct, frozen=True):
-    """The retention decision for one backup: the reasons to keep it, or none to delete it.
+    """The retention decision for one backup, which is deleted if `reasons` to keep it is empty.
 
-    `warning` is set if it is kept only for tables that are missing in newer backups of its
-    databases.
+    `warning` is set if the backup is kept only because newer backups of the same databases are
+    missing some of its tables.
     """
 
     backup: BackupSummary
@@ -78,7 +78,10 @@ class Verdict(Struct, frozen=True):
 
 
 class RetentionGroup(Struct, frozen=True):
-    """The properties shared by backups to which the rules apply together; unknown IDs are None."""
+    """Identifies a group of backups of the same data, to which retention rules apply together.
+
+    Unknown IDs are None.
+    """
 
     mode: str
     cf: str
@@ -111,7 +114,10 @@ class RetentionGroup(Struct, frozen=True):
 
 
 def time_of(backup: BackupSummary) -> datetime:
-    """Return the time of a backup's data: its end timestamp, or else its creation time."""
+    """Return the time of a backup's data, which is its end timestamp.
+
+    If the backup has no end timestamp, return its creation time.
+    """
     return to_datetime(_end_ts(backup))
 
 
@@ -185,9 +191,10 @@ def judge(
 def _kept_for_tables(
     newest_first: list[BackupSummary], policy: RetentionPolicy, was_dropped: WasDropped
 ) -> Iterator[tuple[BackupSummary, str, str]]:
-    """Apply the rules to each scope of br's backups, among the backups that cover that scope.
+    """Apply the retention rules separately to each set of tables that br backed up.
 
-    Yield each backup that is kept, the reason, and a warning if a table may have been dropped.
+    For each set, only backups that contain those tables are considered. Yield each backup that is
+    kept, the reason, and a warning if a table may have been dropped.
     """
     scopes = {scope.tables: scope for each in newest_first if (scope := each.facts.br_tables)}
     for scope in scopes.values():

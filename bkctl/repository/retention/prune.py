@@ -50,11 +50,10 @@ class DirectoryKind(str, Enum):
 
 
 class Decision(Struct, frozen=True):
-    """The decision to keep or delete one directory, with the reasons.
+    """The decision of a prune to keep or delete one backup directory, with the reasons.
 
-    `objects` and `size` (bytes) are the amounts that deletion frees or, for a kept backup, its
-    files. `other_files` counts files in a deleted backup's directory that are not part of it and
-    are kept.
+    `objects` and `size` are the number and the bytes of the backup's files. `other_files` counts
+    files in a deleted backup's directory that are not part of the backup and are kept.
     """
 
     backup: BackupSummary
@@ -73,9 +72,10 @@ class Decision(Struct, frozen=True):
 
 
 class PrunePlan(Struct, frozen=True):
-    """The decisions for all directories, finished backups first and oldest first.
+    """The plan of a prune or delete: whether each backup directory is kept or deleted.
 
-    `url` is safe to display.
+    `decisions` lists finished backups first, oldest first. `url` is the repository URL, in a form
+    that is safe to display.
     """
 
     url: str
@@ -156,7 +156,10 @@ def plan_prune(
 
 
 class Removal(Struct, frozen=True):
-    """The objects that the removal of a backup deletes, and all objects of its directory."""
+    """The files affected by deleting a backup.
+
+    `own` are the files that will be deleted, and `present` are all files in the backup's directory.
+    """
 
     own: tuple[ObjectInfo, ...]
     present: tuple[ObjectInfo, ...]
