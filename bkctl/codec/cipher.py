@@ -57,10 +57,10 @@ class Cipher:
             )
 
     def at(self, iv: bytes, offset: int) -> CipherContext:
-        """Return a context that encrypts or decrypts a file's bytes starting at `offset`.
+        """Return an encryption context that encrypts or decrypts a file starting at byte `offset`.
 
-        Raises ValueError for an invalid IV, and UsageError if this machine's OpenSSL does not
-        support the method.
+        `iv` is the file's initialization vector. Raises ValueError if it has the wrong length.
+        Raises UsageError if this machine's OpenSSL does not support the encryption method.
         """
         if len(iv) != IV_SIZE:
             raise ValueError(f"the encryption IV has {len(iv)} bytes instead of {IV_SIZE}")
@@ -89,7 +89,11 @@ class Cipher:
 
     @property
     def content_key(self) -> bytes:
-        """A derived key for hashing plaintext, which reveals nothing about the encryption key."""
+        """A key, derived from the encryption key, for computing keyed hashes of unencrypted backup
+        data.
+
+        The derived key reveals nothing about the encryption key.
+        """
         return hmac.new(self.key, _HASHED, hashlib.sha256).digest()
 
 

@@ -23,5 +23,8 @@ def masked_crc32c(content: bytes | memoryview) -> int:
 
 
 def stored_crc32c(content: bytes | memoryview) -> bytes:
-    """Return the masked CRC-32C as the four little-endian bytes that follow a block."""
+    """Return the checksum bytes that RocksDB stores after an SST block with this `content`.
+
+    They are the masked CRC-32C, as four little-endian bytes.
+    """
     return masked_crc32c(content).to_bytes(4, "little")

@@ -38,9 +38,10 @@ def crc64(data: bytes) -> int:
 
 
 def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
-    """Return the XOR of the CRCs of one or more messages, each a head followed by a tail.
+    """Compute the CRC-64/XZ of each of one or more messages, and return the XOR of the CRCs.
 
-    Each head is a row of at least one 64-bit word in memory order, padded with zeros.
+    Message `i` is the first `head_lengths[i]` bytes of the row `heads[i]`, followed by `tails[i]`.
+    Each row of `heads` has at least one 64-bit word, in memory order, and is padded with zeros.
     """
     lengths, total = head_lengths + tails.lengths, 0
     if int(lengths.max()) > _LONG:
@@ -59,12 +60,15 @@ def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
 
 
 def _linear(data: bytes | memoryview) -> int:
-    """Return the CRC register after processing `data`, starting from zero and without xorout."""
+    """Return the linear CRC-64 of `data`: the CRC with an initial value of 0 and no final XOR."""
     return xz(data, _ONES) ^ _ONES
 
 
 def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
-    """Return the XOR of the CRC registers of `heads`, each zero-padded to its message length."""
+    """Return the contribution of the messages' first bytes (`heads`) to the XOR of their CRC-64s.
+
+    Each row of `heads` is treated as if zeros followed it up to its message's length in `lengths`.
+    """
     longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
         words = np.bitwise_xor.reduce(columns, axis=1)
@@ -78,9 +82,10 @@ def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
 
 
 def _xor_at_offsets(columns: U64, starts: I64, size: int) -> U8:
-    """XOR each head into a zeroed buffer at its start offset, with its first word inverted.
+    """XOR the first bytes of many messages into one zeroed buffer, and return the buffer.
 
-    `columns[i]` holds word `i` of every head.
+    Message `j` is placed at offset `starts[j]`, and `columns[i][j]` is its 64-bit word number `i`.
+    Its first word is inverted, to account for the initial value of CRC-64/XZ.
     """
     counts = np.bincount(starts)
     places = counts.nonzero()[0]
@@ -99,7 +104,10 @@ def _xor_at_offsets(columns: U64, starts: I64, size: int) -> U8:
 
 
 def _linear_crc_of_tails(tails: ByteStrings) -> int:
-    """Return the linear CRC of the XOR of the strings, aligned at their ends."""
+    """Align the byte strings at their ends, XOR them together, and return the result's CRC-64.
+
+    The CRC is computed with an initial value of 0 and no final XOR.
+    """
     total = 0
     for index, least, most in by_length(tails):
         some = tails.take(index)
@@ -120,9 +128,11 @@ def _linear_crc_of_tails(tails: ByteStrings) -> int:
 
 
 def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, most: int) -> int:
-    """Return the linear CRC of the XOR of the `most` bytes at each of `starts`.
+    """XOR equally long byte ranges of `data` together, and return the result's CRC-64.
 
-    The first `skipped[i]` bytes of row `i` count as zeros; at least `least` bytes remain.
+    Range `i` is the `most` bytes at `starts[i]`. Its first `skipped[i]` bytes are treated as zeros,
+    which leaves at least `least` bytes. The CRC is computed with an initial value of 0 and no final
+    XOR.
     """
     total, step = 0, _CACHED // most
     for first in range(0, len(starts), step):

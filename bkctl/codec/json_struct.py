@@ -25,7 +25,10 @@ _SHORT_BYTES = 64 << 10
 
 
 class FieldError(ValueError):
-    """A field that does not match its type. msgspec's own error is not always a ValueError."""
+    """An error raised when a JSON field is missing or does not have the type that a struct expects.
+
+    It replaces msgspec's validation error, which is not a ValueError in every version.
+    """
 
 
 class Written(type):
@@ -49,7 +52,7 @@ if TYPE_CHECKING:
 else:
 
     class Hex(metaclass=Written):
-        """Bytes in hexadecimal."""
+        """A struct field type for bytes that are written to JSON as a hexadecimal string."""
 
         plain, read = bytes, bytes.fromhex
 
@@ -81,11 +84,13 @@ def read_struct(
     needed: Collection[str] = (),
     shape: Callable[[Any], object] = lambda value: value,
 ) -> _T:
-    """Parse a streamed JSON object into a struct; lists larger than `list_bytes` are left empty.
+    """Parse a JSON object from a stream into a struct of type `wanted`.
 
-    The fields in `needed` must be present even if they have a default. `shape` converts each raw
-    value to the form that the struct expects. Raises CorruptionError, naming `source` and the
-    invalid field.
+    Any list whose JSON text is larger than `list_bytes` is left empty. The fields in `needed` must
+    be present even if they have a default. `shape` is applied to each parsed value before its type
+    is checked.
+
+    Raises CorruptionError if the JSON is invalid. The message names `source` and the invalid field.
     """
     size = stream.end - stream.position
     if size <= min(list_bytes, _SHORT_BYTES):
@@ -127,7 +132,10 @@ def read_struct(
 def _read_at_once(
     data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
 ) -> _T | None:
-    """Parse a short document in one pass, five times faster; return None if it is invalid."""
+    """Parse a short JSON document into a struct in one pass, or return None if it is invalid.
+
+    This is five times faster than parsing it field by field.
+    """
     try:
         document = loads(data)
         if not isinstance(document, dict) or not document.keys() >= set(needed):

@@ -1,7 +1,7 @@
 """Parse untrusted JSON with limits on its size, number of values and nesting depth.
 
 A few bytes of JSON can become an object of a hundred bytes in memory, so a byte limit alone is not
-enough. Every error is a ValueError; a TooMuchError says which limit was exceeded.
+enough. Every error is a ValueError. A JsonLimitError says which limit was exceeded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from collections.abc import Iterator
 from bkctl.codec.stream import ByteStream
 
 MAX_ENTRIES = 1 << 21
-"""The limit on all retained list entries of a document; more than a cluster has Regions."""
+"""The maximum total number of list entries that are kept from one JSON document.
+
+It is larger than the number of Regions in any cluster.
+"""
 
 _MAX_SCALAR_BYTES = 1 << 20
 MAX_VALUES = 100_000
@@ -57,7 +60,10 @@ _DECODER = json.JSONDecoder(parse_int=_parse_int)
 
 
 class RawList:
-    """The unparsed entries of a JSON list, in one buffer; empty if the list was skipped."""
+    """A JSON list whose entries are kept as unparsed text in one buffer, to save memory.
+
+    It is empty if the list was too large and was skipped.
+    """
 
     def __init__(self) -> None:
         self._written = bytearray()
@@ -67,7 +73,7 @@ class RawList:
         return len(self._ends)
 
     def append(self, written: bytes) -> None:
-        """Append one unparsed entry."""
+        """Append the JSON text of one list entry, without parsing it."""
         self._written += written
         self._ends.append(len(self._written))
 
@@ -103,10 +109,12 @@ def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, obj
     else:
         for count in itertools.count(1):
             if count > _MAX_MEMBERS:
-                raise JsonLimitError(f"the JSON object has more than {_MAX_MEMBERS} members")
+                raise JsonLimitError(
+                    f"the JSON object has more than the limit of {_MAX_MEMBERS} fields"
+                )
             key = loads(text.value())
             if not isinstance(key, str):
-                raise ValueError("a JSON member name is not a string")
+                raise ValueError("invalid JSON: a field name is not a string")
             text.expect(b":")
             if text.next_byte() == b"[":
                 kept = _read_list(text, list_bytes, MAX_ENTRIES - entries)
@@ -172,7 +180,10 @@ class _Text:
         end = flat.end() if flat is not None else self._end_of_value()
         start, self._at = self._at, end
         if end - start > _MAX_SCALAR_BYTES:
-            raise JsonLimitError(f"a JSON value of {end - start} bytes is too long")
+            raise JsonLimitError(
+                f"a JSON value of {end - start} bytes is too long: the limit is "
+                f"{_MAX_SCALAR_BYTES} bytes"
+            )
         return self._data[start:end].rstrip(_SPACE)
 
     def _end_of_value(self) -> int:
@@ -181,7 +192,9 @@ class _Text:
             token = _TOKEN.search(self._data, at)
             if token is None or token.group() == b'"':
                 if len(self._data) - self._at > _MAX_SCALAR_BYTES:
-                    raise JsonLimitError("a JSON value is too long")
+                    raise JsonLimitError(
+                        f"a JSON value is too long: the limit is {_MAX_SCALAR_BYTES} bytes"
+                    )
                 value_start, searched = self._at, at
                 if not self._read_more():
                     return len(self._data)

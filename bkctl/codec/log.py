@@ -42,11 +42,14 @@ _KINDS = {(True, True): FULL, (True, False): FIRST, (False, False): MIDDLE, (Fal
 
 
 class TornTailError(CorruptionError):
-    """The log ends in the middle of a record."""
+    """An error raised when a RocksDB MANIFEST file ends in the middle of a record."""
 
 
 class BrokenLogError(Exception):
-    """No record can be read at `offset`. `is_cut` is true if the log is truncated there."""
+    """An error raised when the record at `offset` of a RocksDB WAL or MANIFEST cannot be read.
+
+    `is_cut` is true if the cause is that the file is truncated there.
+    """
 
     def __init__(self, offset: int, what: str, *, is_cut: bool = False) -> None:
         super().__init__(what)
@@ -54,9 +57,11 @@ class BrokenLogError(Exception):
 
 
 class LogRecord(Struct, frozen=True):
-    """A complete data record if `kind` is FULL, otherwise a control record.
+    """A record that was read from a RocksDB WAL or MANIFEST file.
 
-    All records up to the file offset `end` are complete.
+    If `kind` is FULL, `payload` is the complete data of the record. Any other kind is a control
+    record, such as the compression setting. `end` is the file offset up to which all records have
+    been read completely.
     """
 
     kind: int
@@ -65,15 +70,15 @@ class LogRecord(Struct, frozen=True):
 
 
 def split_into_blocks(content: bytes) -> Iterator[bytes]:
-    """Split a log's content into blocks of BLOCK_SIZE bytes."""
+    """Split the content of a RocksDB WAL or MANIFEST file into its 32 KiB blocks."""
     for start in range(0, len(content), BLOCK_SIZE):
         yield content[start : start + BLOCK_SIZE]
 
 
 def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[bytes]:
-    """Yield the first `size` bytes of a log as blocks, holding only a few in memory at a time.
+    """Read the first `size` bytes of a RocksDB WAL or MANIFEST file, and yield its 32 KiB blocks.
 
-    `read_at(offset, length)` reads from the file.
+    `read_at(offset, length)` reads from the file. Only a few blocks are in memory at a time.
     """
     for start in range(0, size, _CHUNK):
         chunk = read_at(start, min(_CHUNK, size - start))
@@ -83,10 +88,10 @@ def read_blocks(read_at: Callable[[int, int], bytes], size: int) -> Iterator[byt
 
 
 def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[LogRecord]:
-    """Yield a log's records, verifying the checksum of every fragment.
+    """Yield the records of a RocksDB WAL or MANIFEST file, verifying their checksums.
 
-    Every block except the last must have BLOCK_SIZE bytes. `number` is the log number of a WAL, or
-    None for a MANIFEST. Raises BrokenLogError.
+    Every block except the last must have BLOCK_SIZE bytes. `number` is the file number of a WAL, or
+    None for a MANIFEST. Raises BrokenLogError at a corrupt or truncated record.
     """
     parts: list[bytes] = []
     begin = end = 0
@@ -94,7 +99,10 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
         if kind > LAST:
             yield LogRecord(kind, payload, begin if parts else end)
         elif (kind in (FULL, FIRST)) == bool(parts):
-            raise BrokenLogError(end - len(payload), f"a record of type {kind} is out of place")
+            raise BrokenLogError(
+                end - len(payload),
+                f"a record fragment of type {kind} is out of place",
+            )
         else:
             parts.append(payload)
             if kind in (FULL, LAST):
@@ -106,7 +114,7 @@ def read_log(blocks: Iterable[bytes], number: int | None = None) -> Iterator[Log
 
 
 def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, bytes, int]]:
-    """Yield (type, payload, end offset) for each record fragment until the log ends."""
+    """Yield (type, payload, end offset) for each record fragment of a WAL or MANIFEST file."""
     start, rest = 0, iter(blocks)
     for block in rest:
         pos = 0
@@ -128,10 +136,11 @@ def _parts(blocks: Iterable[bytes], number: int | None) -> Iterator[tuple[int, b
 
 
 def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, int] | None:
-    """Return (type, payload, end position) of the record fragment at `pos` in a block.
+    """Read the record fragment at `pos` in a block of a RocksDB WAL or MANIFEST file.
 
-    Returns None for a stale fragment from the previous use of a recycled file. Raises
-    BrokenLogError.
+    Returns the fragment's type, its payload and the position after it. Returns None if the fragment
+    is left over from an earlier use of a recycled WAL file. Raises BrokenLogError if it is corrupt
+    or truncated.
     """
     begin = pos + HEADER_SIZE
     if begin > len(block):
@@ -150,7 +159,7 @@ def read_part(block: bytes, pos: int, number: int | None) -> tuple[int, bytes, i
         raise BrokenLogError(pos, "checksum mismatch in a record")
     is_mark = number is not None and (kind in _MARKS or kind & _IGNORABLE)
     if not (FULL <= kind <= LAST or is_mark):
-        raise BrokenLogError(pos, f"a record of unknown type {kind}")
+        raise BrokenLogError(pos, f"found a record of unknown type {kind}")
     return kind, block[begin:end], end
 
 
@@ -167,7 +176,9 @@ def read_records(
             yield record.payload
     except BrokenLogError as e:
         if not e.is_cut:
-            raise CorruptionError(f"{path}: {e} at offset {e.offset}") from None
+            raise CorruptionError(
+                f"{path}: the MANIFEST is corrupt: {e} at offset {e.offset}"
+            ) from None
         if torn_tail_ok:
             return
         raise TornTailError(
@@ -178,7 +189,7 @@ def read_records(
 
 
 class Beginning(Enum):
-    """The kind of content at the start of a log file."""
+    """The state of the first record of a RocksDB log file: absent, valid, truncated or corrupt."""
 
     EMPTY = "no record"
     WHOLE = "a whole record"
@@ -187,10 +198,11 @@ class Beginning(Enum):
 
 
 def beginning(head: bytes) -> Beginning:
-    """Classify the first record of a log, given its first block or its entire content.
+    """Determine whether a RocksDB log file's first record is absent, valid, truncated or corrupt.
 
-    Data that was decrypted with the wrong key may not be a log at all, and a truncated record
-    cannot be verified by its checksum.
+    `head` is the file's first block, or the entire file. This helps to detect a file that was
+    decrypted with the wrong key. A truncated record has no verifiable checksum, so it is judged by
+    its header and sequence number.
     """
     if not any(head[:HEADER_SIZE]):
         return Beginning.EMPTY  # or preallocated space that was never written
@@ -210,7 +222,7 @@ def beginning(head: bytes) -> Beginning:
 
 
 def write_records(records: Iterable[bytes]) -> Iterator[bytes]:
-    """Encode records in the log format, splitting them at block boundaries, and yield the bytes."""
+    """Encode records in RocksDB's log file format, and yield the file's bytes in order."""
     left = BLOCK_SIZE
     for record in records:
         pos, is_first = 0, True

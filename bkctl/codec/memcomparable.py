@@ -1,4 +1,6 @@
-"""Encode and decode memcomparable keys, whose byte order is key order even with a suffix.
+"""Encode and decode TiKV's memcomparable key format.
+
+Encoded keys sort in the same order as the raw keys, even after a timestamp is appended.
 
     groups of 8 bytes, the last one padded with zeros | after each: 0xFF - (number of padding bytes)
 
@@ -47,7 +49,10 @@ def decode(encoded_key: bytes) -> bytes:
 
 
 def _padding(markers: bytes) -> int:
-    """Return the number of padding bytes that the markers indicate, or 0 if they are invalid."""
+    """Return how many padding bytes a memcomparable key has, given its groups' marker bytes.
+
+    Returns 0 if the markers are invalid.
+    """
     padding = _MARKER - markers[-1] if markers else 0
     is_valid = markers.count(_MARKER) == len(markers) - 1 and padding <= _GROUP
     return padding if is_valid else 0

@@ -14,7 +14,10 @@ from bkctl.codec.strings import I64, U8, ByteStrings, Mask, as_scalars, folded, 
 
 
 def first_differences(rows: U8, others: U8) -> I64:
-    """Return the first index at which each row differs from its row in `others`, or the width."""
+    """Compare two byte matrices row by row, and return the first differing column of each row.
+
+    For a pair of equal rows, the result is the number of columns.
+    """
     count, width = rows.shape
     if not width:
         return np.zeros(count, np.int64)
@@ -26,9 +29,9 @@ def first_differences(rows: U8, others: U8) -> I64:
 
 
 def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
-    """Return each string's common prefix length with its predecessor (`ByteStrings.common`).
+    """Return the length of the prefix that each byte string shares with the string before it.
 
-    `rows` must hold the same strings, padded with zeros.
+    `rows` must hold the same strings as matrix rows, padded with zeros.
     """
     common = np.zeros(len(strings), np.int64)
     common[1:] = first_differences(rows[1:], rows[:-1])
@@ -49,9 +52,10 @@ def stable_order(rows: U8) -> I64:
 
 
 def search(strings: ByteStrings, sought: ByteStrings) -> tuple[I64, Mask]:
-    """Return the leftmost insertion index of each of `sought` in `strings`, and whether it occurs.
+    """Binary-search the byte strings `strings` for each string in `sought`.
 
-    Both batches must be sorted and non-empty.
+    Returns two arrays: the leftmost insertion index of each sought string, and whether it was
+    found. Both batches must be sorted and non-empty.
     """
     ends = strings[0], strings[len(strings) - 1], sought[0], sought[len(sought) - 1]
     # Skip the shared prefix, but keep at least one byte of each string even if they are unsorted.

@@ -36,7 +36,7 @@ class StoredBlock(Struct, frozen=True, gc=False):
 
 
 class StoredBlocks(Struct, frozen=True):
-    """The stored blocks of a record batch, in the order of their records.
+    """The encoded SST data blocks from which a batch of records was read, in record order.
 
     Block `i` has `counts[i]` records, starting at row `firsts[i]`. A batch can be cut anywhere, so
     the first block may start before the batch (at a negative row) and the last may end after it. A
@@ -49,7 +49,11 @@ class StoredBlocks(Struct, frozen=True):
     counts: _I64
 
     def slice(self, start: int, stop: int) -> StoredBlocks | None:
-        """Return the blocks that overlap rows `[start, stop)`, renumbered from `start`, or None."""
+        """Return the SST blocks that contain any of the batch's records `[start, stop)`.
+
+        Record positions in the result are relative to `start`. Returns None if there is no such
+        block.
+        """
         first = int(np.searchsorted(self.firsts + self.counts, start, side="right"))
         last = int(np.searchsorted(self.firsts, stop))
         if first >= last:
@@ -58,9 +62,10 @@ class StoredBlocks(Struct, frozen=True):
         return StoredBlocks(self.blocks[first:last], firsts, self.counts[first:last])
 
     def thinned(self, index: _I64, total: int) -> StoredBlocks | None:
-        """Return the blocks that stay intact if only the rows at ascending `index` are kept.
+        """Return the SST blocks that lose no record when the record batch is filtered.
 
-        `total` is the number of rows before filtering. Returns None if no block stays intact.
+        `index` holds the ascending positions of the records that are kept, and `total` is the
+        number of records before filtering. Returns None if every block loses a record.
         """
         inside: _I64 = np.maximum(self.firsts, 0)
         ends = np.minimum(self.firsts + self.counts, total)
@@ -69,10 +74,11 @@ class StoredBlocks(Struct, frozen=True):
         return self._select(is_intact, firsts - (inside - self.firsts))
 
     def spread(self, places: _I64) -> StoredBlocks | None:
-        """Return the blocks that stay contiguous when row `i` moves to `places[i]` in a merge.
+        """Return the SST blocks whose records stay adjacent when this batch is merged with others.
 
-        A block that extends outside the batch is omitted, because other rows might be inserted next
-        to its part. Blocks may be reordered if the rows came from several sorted runs.
+        `places[i]` is the position of record `i` after the merge. A block that is only partly in
+        this batch is omitted, because other records might be merged into the rest of it. Returns
+        None if no block remains.
         """
         ends = self.firsts + self.counts
         is_inside = (self.firsts >= 0) & (ends <= len(places))
@@ -82,8 +88,9 @@ class StoredBlocks(Struct, frozen=True):
         return None if spread is None else _in_order(spread.blocks, spread.firsts, spread.counts)
 
     def _select(self, chosen: npt.NDArray[np.bool_], firsts: _I64) -> StoredBlocks | None:
-        """Return the `chosen` blocks with the new first rows `firsts`, or None
-        if there are none.
+        """Return the blocks for which `chosen` is true, or None if there are none.
+
+        `firsts` holds the new position of each block's first record.
         """
         if chosen.all():
             return StoredBlocks(self.blocks, firsts, self.counts)
@@ -95,7 +102,10 @@ class StoredBlocks(Struct, frozen=True):
 
 
 def combine_blocks(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
-    """Combine several block lists of the same batch in row order; return None if all are None."""
+    """Merge several lists of SST blocks of one record batch into one list, in record order.
+
+    Returns None if every list is None.
+    """
     present = [part for part in parts if part is not None]
     if len(present) < 2:
         return present[0] if present else None

@@ -20,9 +20,10 @@ def read_bytes(data: bytes) -> ReadAt:
 
 
 class ByteStream:
-    """A sequential reader of the bytes `[start, end)` that buffers one chunk or one request.
+    """A buffered, sequential reader of the bytes `[start, end)` of a random-access source.
 
-    `on_chunk` is called with each chunk as it is read, in order.
+    It reads the source in chunks of `piece_size` bytes, and calls `on_chunk` with each chunk in
+    order.
     """
 
     def __init__(

@@ -57,7 +57,11 @@ def gather(data: U8, offsets: I64, size: int) -> U8:
 
 @lru_cache(16)
 def prefix_masks(width: int) -> Callable[[npt.NDArray[Any]], U8]:
-    """Return a function that maps counts to masks of `width` bytes: `count` 0xFF, then zeros."""
+    """Return a function that builds byte masks which keep only a prefix of a `width`-byte row.
+
+    The function takes an array of prefix lengths. For each length, it returns a row with that many
+    0xFF bytes, followed by zeros.
+    """
     keep = np.repeat(np.array([0xFF, 0], np.uint8), width)
     if width > _NARROW:
         return lambda counts: gather(keep, width - counts, width)
@@ -185,10 +189,10 @@ class ByteStrings:
         return ByteStrings(self.data, self.starts[index], self.lengths[index], self.width)
 
     def thinned(self, index: I64) -> ByteStrings:
-        """Return the strings at the ascending positions in `index`, preserving `common` and
-        `blocks`.
+        """Return the strings at the ascending positions in `index` as a new batch.
 
-        The common prefix lengths are correct only if the strings are sorted.
+        Unlike `take`, this also carries over the common prefix lengths and the source SST blocks.
+        The prefix lengths are correct only if the strings are sorted.
         """
         taken = self.take(index)
         if self.blocks is not None:
@@ -236,13 +240,20 @@ class ByteStrings:
         return rows
 
     def last(self, size: int) -> U8:
-        """Return each string's last `size` bytes as read-only rows; all must be long enough."""
+        """Return the last `size` bytes of each string as the rows of a read-only matrix.
+
+        Every string must have at least `size` bytes.
+        """
         if self.stride is not None and self.width is not None and len(self):
             return self._part(self.stride, self.width - size, size)
         return gather(self.data, self.starts + self.lengths - size, size)
 
     def words(self, skipped: int, order: str = "<") -> U64:
-        """Return the 8 bytes at offset `skipped` (from the end if negative) of each as a uint64."""
+        """Read 8 bytes at offset `skipped` of each string, and return them as a uint64 array.
+
+        A negative offset counts from the string's end. `order` is "<" for little-endian or ">" for
+        big-endian.
+        """
         if self.stride is not None and self.width is not None and len(self):
             rows = self._part(self.stride, skipped % self.width, 8)
         else:
@@ -258,7 +269,11 @@ class ByteStrings:
         return rows
 
     def packed(self) -> ByteStrings:
-        """Copy equal-length strings without a stride into a contiguous buffer; else return self."""
+        """Return the batch with its strings copied next to each other into a new buffer.
+
+        The batch is returned unchanged if its strings differ in length or are already evenly
+        spaced.
+        """
         width = self.width
         if self.stride is not None or not width or not len(self):
             return self
@@ -266,7 +281,9 @@ class ByteStrings:
         return ByteStrings(self.side_by_side(), starts, self.lengths, width, self.common, width)
 
     def compact(self) -> ByteStrings:
-        """Return a copy with its own buffer, which holds only the byte ranges in use."""
+        """Return a copy of the batch whose buffer holds only the byte ranges
+        that its strings use.
+        """
         if not len(self):
             return ByteStrings.of([])
         stride, longest = self.stride, self.width or int(self.lengths.max())
@@ -352,8 +369,9 @@ class ByteStrings:
         return ascends
 
     def differs_from_previous(self, previous: bytes | None) -> Mask:
-        """Return whether each string differs from its predecessor; `previous`
-        precedes the first.
+        """Return, for each string, whether it differs from the string before it.
+
+        The first string is compared with `previous`.
         """
         differs = np.empty(len(self), np.bool_)
         if len(self):
@@ -376,7 +394,11 @@ class ByteStrings:
         return differs
 
     def scalars(self) -> npt.NDArray[np.bytes_]:
-        """Return the strings as comparable, zero-padded NumPy scalars; not all may be empty."""
+        """Return the strings as a NumPy array of fixed-width, zero-padded bytes, for fast
+        comparison.
+
+        At least one string must be non-empty.
+        """
         if self.stride is None or self.width is None:
             return as_scalars(self.padded(), "S")
         start, kind = int(self.starts[0]), f"S{self.width}"
@@ -414,7 +436,10 @@ def _copy_used_ranges(strings: ByteStrings) -> tuple[U8, I64]:
 
 
 def _spanned(pieces: Sequence[ByteStrings]) -> tuple[U8, list[I64]]:
-    """Copy the ranges that the batches span into one buffer; return it and their new offsets."""
+    """Copy the data of several batches of byte strings into one new buffer.
+
+    Returns the buffer and, for each batch, the offsets of its strings in that buffer.
+    """
     buffers: list[U8] = []
     starts: list[I64] = []
     offset = 0
@@ -436,9 +461,10 @@ def shared_bytes(left: bytes, right: bytes) -> int:
 
 
 def as_scalars(rows: U8, kind: str) -> npt.NDArray[np.bytes_]:
-    """View each matrix row as one scalar: kind `S` to compare (ignoring trailing zeros), or `V`.
+    """View a byte matrix as a one-dimensional NumPy array with one byte string per row.
 
-    Rows must be non-empty and contiguous.
+    `kind` is the NumPy type: `S` can be compared but ignores trailing zeros, and `V` keeps every
+    byte. The rows must be non-empty and contiguous.
     """
     scalars: npt.NDArray[np.bytes_] = rows.view(f"{kind}{rows.shape[1]}")[:, 0]
     return scalars

@@ -34,7 +34,10 @@ _UNIX_TIMES = range(1_420_070_400, 4_102_444_800)
 _UNIX_UNITS = {0: "seconds", 3: "milliseconds", 6: "microseconds"}
 _CLOCKS_DIFFER = 5 * 60
 IN_FLIGHT = (120 * 1000) << LOGICAL_BITS
-"""The longest expected delay between a commit timestamp and its visibility, as a TSO difference."""
+"""The longest expected time from taking a commit timestamp until the write is visible.
+
+It is two minutes, expressed as a difference between TSOs.
+"""
 _FORMS = (
     "specify a TSO integer, a time like 2026-11-23T10:15:00Z, now, or a relative time like "
     "-15m (s, m, h, d, w)"
@@ -42,8 +45,9 @@ _FORMS = (
 
 
 def compose(physical_ms: int, logical: int = 0) -> int:
-    """Build a TSO from Unix milliseconds and a logical counter; raise
-    UsageError if out of range.
+    """Build a TSO from Unix milliseconds and a logical counter.
+
+    Raises UsageError if either value is out of range.
     """
     if not 0 <= physical_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
@@ -51,7 +55,9 @@ def compose(physical_ms: int, logical: int = 0) -> int:
             f"{to_datetime(MAX_TSO):%Y-%m-%d}"
         )
     if not 0 <= logical <= _MAX_LOGICAL:
-        raise UsageError(f"a TSO's logical part is 0 to {_MAX_LOGICAL}, not {logical}")
+        raise UsageError(
+            f"invalid timestamp: a TSO's logical part is 0 to {_MAX_LOGICAL}, not {logical}"
+        )
     return physical_ms << LOGICAL_BITS | logical
 
 

@@ -49,11 +49,14 @@ _B = TypeVar("_B")
 
 
 class AlreadyExistsError(StorageError):
-    """`create` found an existing object with the same name. Retrying does not help."""
+    """An error raised when an object cannot be created because its name is already in use."""
 
 
 class ChangedError(StorageError):
-    """`exchange` found unexpected content, or no object. Retrying does not help."""
+    """An error raised when a conditional update finds that another writer changed the object.
+
+    The object may also have been deleted. Retrying does not help.
+    """
 
 
 class NotFoundError(StorageError):
@@ -106,7 +109,10 @@ class ObjectInfo(Struct, frozen=True):
 
 
 def failure(url: str, name: str, what: str, check: str) -> StorageError:
-    """Build a StorageError from the location (`url`, `name`), the problem and the remedy."""
+    """Build a StorageError with the message "URL: NAME: WHAT; CHECK".
+
+    `name` is the object's name, `what` is the problem, and `check` is the remedy.
+    """
     return StorageError(_line(url, name, what, check))
 
 
@@ -116,7 +122,7 @@ def already_exists(url: str, name: str) -> AlreadyExistsError:
 
 
 def changed(url: str, name: str) -> ChangedError:
-    """Build the error for an `exchange` of an object that has changed."""
+    """Build the error for a conditional update of an object that another writer has changed."""
     return ChangedError(
         _line(url, name, "changed since it was last read", "another run changed or removed it")
     )
@@ -254,10 +260,13 @@ class RandomReader(ABC):
 
 
 class Storage(ABC):
-    """A store of named objects. The module docstring states the rules that all methods follow."""
+    """The interface to a backup storage: a local directory or a bucket that holds named objects.
+
+    Writes are atomic and durable, all methods are thread-safe, and failures raise StorageError.
+    """
 
     meta_cipher: Cipher | None = None
-    """The key for backups in this storage whose metadata br encrypted; see `StorageSpec`."""
+    """The cipher that decrypts backup metadata which br wrote encrypted, or None."""
 
     @property
     @abstractmethod
@@ -331,13 +340,17 @@ class Storage(ABC):
         """
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """Create an object that is protected from deletion from the start, if `retains` is true."""
+        """Create a new object, and protect it from deletion if the URL sets a retention period.
+
+        Raises AlreadyExistsError if the object exists.
+        """
         self.create(name, data)
 
     def retain(self, name: str) -> None:  # noqa: B027 - most storages have no retention
-        """Protect an existing object from deletion and replacement, if `retains` is true.
+        """Protect an existing object from deletion and replacement for the URL's retention period.
 
-        A longer existing retention period is kept. This cannot be undone.
+        Does nothing if the storage URL sets no retention period. A longer existing period is kept.
+        This cannot be undone.
         """
 
     @abstractmethod
@@ -371,10 +384,11 @@ class Storage(ABC):
             self.save_file(f"{folder}/{name}", path)
 
     def staging_dir(self, backup_name: str) -> Path | None:
-        """Create and return an empty, private local directory from which `save_file` can rename.
+        """Create and return an empty, private directory for writing a backup's files before saving.
 
-        Returns None if the storage has no such directory; the caller then uses its own temporary
-        directory. Only the run that owns the directory `backup_name` may use it.
+        The directory is inside the storage, so `save_file` only has to rename the files. Returns
+        None if the storage is not local, and the caller then uses its own temporary directory. Only
+        the run that writes the backup `backup_name` may use the directory.
         """
         return None
 
@@ -401,11 +415,14 @@ class Storage(ABC):
         return 0
 
     def delete_together(self, names: Sequence[str]) -> Sequence[str]:
-        """Delete objects in one request, and return the names that still need a `delete` call."""
+        """Delete several objects in one request, and return the names of those not deleted.
+
+        The caller must delete the returned objects one by one.
+        """
         return names
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Delete many objects as `delete` does, concurrently or in batches."""
+        """Delete the named objects concurrently or in batches, ignoring those that do not exist."""
         map_concurrently(self.delete, names)
 
     def close(self) -> None:  # noqa: B027 - closing is optional for a storage that holds nothing

@@ -15,9 +15,10 @@ from bkctl.storage.url import StorageSpec, open_storage
 def counted_storage(
     spec: StorageSpec, report_counts: Callable[[Sequence[OperationCounts]], None]
 ) -> Iterator[Storage]:
-    """Open a storage for a `with` block; on exit, pass its operation counts to `report_counts`.
+    """Open a storage for a `with` block, and count the calls that are made to it.
 
-    Raises the same errors as `open_storage`.
+    When the block ends, `report_counts` receives the calls, failures, retries and bytes of each
+    operation.
     """
     metrics = Metrics()
     try:

@@ -26,12 +26,18 @@ _NO_FSYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP})
 
 
 def open_child(parent: int, name: str) -> int:
-    """Open the directory `name`; FileNotFoundError if absent."""
+    """Open the subdirectory `name` of the directory `parent`, and return its file descriptor.
+
+    Symbolic links are not followed. Raises FileNotFoundError if the subdirectory does not exist.
+    """
     return os.open(name, OPEN_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
 
 
 class FolderMaker:
-    """A thread-safe creator of durable directories that syncs each directory entry only once."""
+    """A thread-safe helper that creates directories and syncs them to disk.
+
+    It remembers which directories it has synced, so that each is synced only once.
+    """
 
     def __init__(self) -> None:
         self._durable: set[tuple[int, int]] = set()
@@ -149,8 +155,9 @@ def move_into(folder: int, name: str, path: Path) -> None:
 
 
 def copy_into(folder: int, name: str, source: int) -> None:
-    """Copy the open file `source` to `name` atomically, and sync it so the
-    source can be deleted.
+    """Copy the open file `source` atomically to `name` in the directory `folder`.
+
+    The copy is synced to disk, so the source can safely be deleted afterwards.
     """
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
     fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)

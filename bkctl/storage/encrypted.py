@@ -10,7 +10,7 @@ class DecryptingReader(RandomReader):
     """A reader of an encrypted file's plaintext. Closing it also closes `stored`."""
 
     def __init__(self, stored: RandomReader, cipher: Cipher, iv: bytes) -> None:
-        """Raise ValueError if `iv` is not a valid initialization vector."""
+        """Wrap the reader `stored` of an encrypted file. Raises ValueError if `iv` is invalid."""
         self._stored, self._cipher, self._iv = stored, cipher, iv
         cipher.at(iv, 0)
 

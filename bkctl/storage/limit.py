@@ -53,9 +53,10 @@ class RateLimit(Struct, frozen=True):
 
 
 class TokenBucket:
-    """A token bucket that grants bytes at a fixed rate and saves up at most BURST_SECONDS' worth.
+    """A rate limiter for written bytes, implemented as a token bucket that processes can share.
 
-    It is thread-safe. All processes that share it must use the same clock.
+    Unused capacity accumulates for at most BURST_SECONDS. The limiter is thread-safe. All processes
+    that share it must use the same clock.
     """
 
     def __init__(

@@ -66,7 +66,7 @@ _CHECKS = {
     errno.EROFS: "mount the file system writable or use another storage location",
     errno.ENOTDIR: "a path component is a file or a symbolic link, not a directory; move it away",
     errno.ELOOP: "symbolic links are not followed in the storage; replace the link with its target",
-    errno.EISDIR: "a directory has the object's name; move it away",
+    errno.EISDIR: "a directory has the object's name; move it away so that the file can be stored",
     errno.ENAMETOOLONG: "the name is too long for the file system; use a shorter name or path",
     errno.EMFILE: "raise the limit of open files (ulimit -n)",
     errno.EIO: "the disk failed; see the kernel log",
@@ -170,7 +170,10 @@ class LocalStorage(Storage):
                 rename(fd, temporary, leaf)
 
     def create(self, name: str, data: bytes) -> None:
-        """Create an object exclusively. Without hard links, it is briefly visible as empty."""
+        """Create an object, or raise AlreadyExistsError if it exists.
+
+        On a file system without hard links, the object is briefly visible as an empty file.
+        """
         for _ in range(_TRIES):
             # Another process that deletes a directory's last object may be removing the directory.
             with suppress(NotFoundError):
@@ -327,7 +330,11 @@ class LocalStorage(Storage):
 
     @contextmanager
     def _publishing(self, name: str, what: str) -> Iterator[tuple[int, str]]:
-        """Yield the object's directory (created if necessary) and base name, then sync it."""
+        """Open the directory of the object `name` for a `with` block that writes the object.
+
+        Yields the directory's file descriptor and the object's file name. The directory is created
+        if necessary, and is synced to disk when the block ends.
+        """
         check_name(name)
         *folder, leaf = name.split("/")
         with self._reporting(what, name), self._folder(folder, create=True) as fd:
@@ -336,7 +343,11 @@ class LocalStorage(Storage):
 
     @contextmanager
     def _folder(self, parts: Sequence[str], create: bool = False) -> Iterator[int]:
-        """Open a directory below the root without following a link; FileNotFoundError if absent."""
+        """Open the directory at the path `parts` under the storage root, and yield its descriptor.
+
+        Symbolic links are not followed. A missing directory raises FileNotFoundError unless
+        `create` is true.
+        """
         if create:
             make_directories(self._root)
         fd = os.open(self._root, OPEN_DIRECTORY)

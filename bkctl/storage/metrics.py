@@ -17,14 +17,17 @@ T = TypeVar("T")
 
 
 class Metrics:
-    """Thread-safe operation counters. A snapshot can be pickled and added in another process."""
+    """Thread-safe counters of storage calls, failures, retries, bytes and seconds, by operation.
+
+    A snapshot of the counters can be pickled and added to the counters of another process.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: dict[str, OperationCounts] = {}
 
     def add(self, counts: Iterable[OperationCounts]) -> None:
-        """Add counts, such as another process's snapshot."""
+        """Add storage operation counts, such as those of a worker process, to these counters."""
         with self._lock:
             for more in counts:
                 known = self._counts.get(more.operation, OperationCounts(more.operation))
@@ -57,7 +60,10 @@ class MetricsStorage(WrappedStorage):
         self._metrics, self._clock = metrics, clock
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Run and count one call of the inner storage; a bytes result counts as bytes received."""
+        """Run the storage call `attempt`, and record its duration and outcome under `operation`.
+
+        If it returns bytes, their length is counted as bytes received.
+        """
         with self._counted(operation, sent, calls) as received:
             result = attempt()
             if isinstance(result, bytes):
@@ -66,8 +72,9 @@ class MetricsStorage(WrappedStorage):
 
     @contextmanager
     def _counted(self, operation: str, sent: int, calls: int) -> Iterator[list[int]]:
-        """Count the `with` block as `calls` calls, and yield a list for the
-        received byte counts.
+        """Time a `with` block, and record it in the metrics as `calls` storage calls.
+
+        Yields a list to which the block appends the number of bytes that it received.
         """
         received: list[int] = []
         failures = 0

@@ -47,8 +47,9 @@ class RetryPolicy(Struct, frozen=True):
     max_delay: float = 16.0
 
     def delay(self, failures: int, chance: float) -> float:
-        """Return the delay after `failures` (1 or more) consecutive failures; `chance` is in [0,
-        1).
+        """Return the seconds to wait before a retry, after `failures` consecutive failures.
+
+        `chance` is a random number from 0 to 1, which shortens the delay by up to half.
         """
         # Limit the exponent so that the power cannot overflow.
         full = min(self.max_delay, self.first_delay * 2.0 ** min(failures - 1, 32))
@@ -122,7 +123,10 @@ class RetryStorage(WrappedStorage):
         self._create(name, data, self._inner.create)
 
     def create_retained(self, name: str, data: bytes) -> None:
-        """Create a retained object, handling attempts with an unknown outcome as `create` does."""
+        """Create an object that is protected from deletion, retrying transient errors.
+
+        If a retry finds that an earlier attempt already wrote the same content, the call succeeds.
+        """
         self._create(name, data, self._inner.create_retained)
 
     def _create(self, name: str, data: bytes, create: Callable[[str, bytes], None]) -> None:

@@ -20,7 +20,10 @@ _USUAL = 256 << 10
 
 
 class StoredObject:
-    """An object of `size` bytes that is read in chunks. A small one is fetched once and cached."""
+    """A reader of one object in backup storage that reads in chunks and computes its SHA-256.
+
+    An object of up to 1 MiB is fetched only once and kept in memory.
+    """
 
     def __init__(self, read_at: ReadAt, size: int) -> None:
         self._read_at, self.size = read_at, size
@@ -42,7 +45,7 @@ class StoredObject:
         return ByteStream(self._read_once, start, end)
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes at `offset`; fewer only at the end."""
+        """Read `length` bytes of the object at `offset`, or fewer if the object ends first."""
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
@@ -69,7 +72,8 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
     with storage.open_end(name, _USUAL) as reader:
         if reader.size > limit:
             raise CorruptionError(
-                f"{name}: has {reader.size} bytes where at most {limit} are expected"
+                f"{name}: has {reader.size} bytes where at most {limit} are expected; the file is "
+                "corrupt or was not written by bkctl or br"
             )
         checked = _Checked(reader)
         stored = StoredObject(checked.read_at, reader.size)

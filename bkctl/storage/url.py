@@ -224,7 +224,10 @@ class OpenedStorage:
         self._storage: Storage | None = None
 
     def get(self, spec: StorageSpec) -> Storage:
-        """Return the storage for `spec`, closing any other cached one. Raises as `open_storage`."""
+        """Return an open storage for `spec`, reusing the cached one if it has the same `spec`.
+
+        A cached storage for a different `spec` is closed first.
+        """
         if self._storage is None or self._spec != spec:
             if self._storage is not None:
                 self._storage.close()

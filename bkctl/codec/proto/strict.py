@@ -51,7 +51,10 @@ def _check_fields(message: Message) -> None:
                 FieldDescriptor.CPPTYPE_MESSAGE,
             )
             what = "is not a number" if is_number else "is a number"
-            raise CorruptionError(f"{message.DESCRIPTOR.name.lower()} {known.name} {what}")
+            raise CorruptionError(
+                f"a protobuf field has the wrong type: {message.DESCRIPTOR.name.lower()} "
+                f"{known.name} {what}"
+            )
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.GetOptions().map_entry:
             continue

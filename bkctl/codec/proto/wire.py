@@ -44,26 +44,34 @@ class Field(Struct, frozen=True):
 
     @property
     def encoded(self) -> bytes:
-        """The field's encoding, without the content if it is length-delimited."""
+        """The field's bytes in protobuf wire format.
+
+        For a length-delimited field, only the tag and the length are included.
+        """
         key = encode_uvarint(self.key)
         return key + (encode_uvarint(self.size) if self.is_bytes else self.value)
 
 
 def fields(stream: ByteStream, end: int) -> Iterator[Field]:
-    """Yield the fields up to offset `end` in order, skipping content that the caller leaves unread.
+    """Yield the fields of the protobuf message that extends to offset `end` of the stream.
 
-    Raises CorruptionError if the bytes are not a valid message.
+    The caller may read a length-delimited field's content from the stream. Unread content is
+    skipped. Raises CorruptionError if the bytes are not a valid message.
     """
     while stream.position < end:
         key = stream.varint()
         number, kind = key >> 3, key & 7
         if not 1 <= number <= _MAX_NUMBER:
-            raise CorruptionError(f"invalid protobuf field number {number}")
+            raise CorruptionError(
+                f"the metadata is corrupt: invalid protobuf field number {number}"
+            )
         if kind == _BYTES:
             size = stream.varint()
             start = stream.position
             if start + size > end:
-                raise CorruptionError("a protobuf field runs past the end of its message")
+                raise CorruptionError(
+                    "the metadata is corrupt: a protobuf field runs past the end of its message"
+                )
             yield Field(key, True, b"", start, size)
             if (left := start + size - stream.position) > 0:
                 stream.skip(left)
@@ -72,6 +80,8 @@ def fields(stream: ByteStream, end: int) -> Iterator[Field]:
         elif kind in (_EIGHT_BYTES, _FOUR_BYTES):
             yield Field(key, False, stream.take(8 if kind == _EIGHT_BYTES else 4))
         else:
-            raise CorruptionError(f"unsupported protobuf wire type {kind}")
+            raise CorruptionError(f"the metadata is corrupt: unsupported protobuf wire type {kind}")
     if stream.position > end:
-        raise CorruptionError("a protobuf field runs past the end of its message")
+        raise CorruptionError(
+            "the metadata is corrupt: a protobuf field runs past the end of its message"
+        )

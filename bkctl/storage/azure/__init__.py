@@ -1,1 +1,1 @@
-"""Azure Blob Storage."""
+"""Store backups in Azure Blob Storage."""

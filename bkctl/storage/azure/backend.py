@@ -69,30 +69,30 @@ _CREDENTIALS = "check the account's name and key, or the SAS token and how long 
 _METADATA, _FOLDER = "metadata", "hdi_isfolder"
 _CODE_CHECKS = {
     "AuthenticationFailed": _CREDENTIALS,
-    "AuthorizationFailure": f"{_CREDENTIALS}; then the account's firewall",
+    "AuthorizationFailure": f"{_CREDENTIALS}; then check the account's firewall",
     "AuthorizationPermissionMismatch": (
         "grant these credentials the role Storage Blob Data Contributor, or use a SAS token that "
         "may read, write, delete and list"
     ),
-    "BlobArchived": "rehydrate the blob to the tier Hot or Cool",
+    "BlobArchived": "the blob is in the Archive tier; rehydrate the blob to the tier Hot or Cool",
     "BlobImmutableDueToPolicy": KEPT,
     "ContainerNotFound": "check the container's name and the endpoint",
     "InvalidAuthenticationInfo": _CREDENTIALS,
     "LeaseIdMissing": "another client holds a lease on the blob; release or break the lease",
-    "SnapshotsPresent": "delete its snapshots first",
+    "SnapshotsPresent": "the blob has snapshots; delete its snapshots first",
 }
 
 
 def open_storage(spec: StorageSpec) -> Storage:
-    """Open a container, with retries and the rate limit of `spec`. Sends no request.
+    """Open the Azure container that `spec` names, with retries and rate limiting.
 
-    Raises UsageError for a bad option or missing credentials.
+    No request is sent yet. Raises UsageError for an invalid option or missing credentials.
     """
     return RetryStorage(AzureStorage(spec))
 
 
 class AzureStorage(CloudStorage):
-    """Objects in a container of Azure Blob Storage; retries nothing itself."""
+    """Backup storage in an Azure Blob Storage container. It does not retry failed requests."""
 
     most_deletes = 256
 
@@ -162,7 +162,10 @@ class AzureStorage(CloudStorage):
             yield page
 
     def _sorted(self, prefix: str, page: ListingPage, others: Iterator[Any]) -> ListingPage:
-        """Read the rest of a listing and sort it, as hierarchical namespaces list by directory."""
+        """Read the remaining pages of a blob listing, and return all objects as one sorted page.
+
+        Accounts with a hierarchical namespace list blobs by directory instead of in name order.
+        """
         objects = list(page.objects)
         with self.reporting(prefix, "cannot be listed"):
             for items in others:
@@ -187,7 +190,11 @@ class AzureStorage(CloudStorage):
                     raise not_found(self.url, name) from None
                 raise
         if len(data) != length:
-            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
+            raise damaged(
+                self.url,
+                name,
+                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
+            )
         if length == stored.size and stored.crc32c not in (None, crc32c(data)):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
@@ -212,7 +219,11 @@ class AzureStorage(CloudStorage):
             crc, modified = _read_crc32c(found.metadata), found.last_modified.timestamp()
             stored = Stored(total, modified, found.etag, crc)
         if len(data) != min(length, total - offset):
-            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
+            raise damaged(
+                self.url,
+                name,
+                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
+            )
         if len(data) == total and crc not in (None, crc32c(data)):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return stored, data if offset + len(data) == total else b""
@@ -487,7 +498,10 @@ def immutability_policy(retention: Retention, until: datetime) -> ImmutabilityPo
 
 
 def kept_until(found: Any) -> float:
-    """Return the Unix time until which a blob is retained: infinity for a legal hold, 0 if none."""
+    """Return the Unix time until which Azure protects a blob from deletion.
+
+    The result is infinity for a legal hold, and 0 if the blob is not protected.
+    """
     if found.has_legal_hold:
         return math.inf
     until = found.immutability_policy.expiry_time

@@ -43,9 +43,10 @@ logging.getLogger("azure").setLevel(logging.CRITICAL)
 
 
 class _Transport(RequestsTransport):  # type: ignore[misc]  # typed as Any
-    """A transport that applies the rate limit `take` to request bodies and buffers responses.
+    """An HTTP transport for the Azure client that rate-limits uploads and buffers responses.
 
-    If a streamed response were interrupted, the client would retry it outside bkctl's retry policy.
+    `take(n)` waits until `n` bytes may be sent. Responses are not streamed, because the client
+    would retry an interrupted stream outside bkctl's retry policy.
     """
 
     def __init__(self, take: Callable[[int], None] | None, **options: Any) -> None:

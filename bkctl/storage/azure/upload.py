@@ -62,7 +62,7 @@ class BlockUpload:
         """Do nothing: a block whose response was lost is simply sent again."""
 
     def send(self, part: FilePart) -> None:
-        """Send one block."""
+        """Upload the next chunk of the file as an uncommitted block of the blob."""
         data = part.data()
         block = f"{self._id}-{len(self._blocks):05}"
         with self._owner.reporting(self._name, _WHAT):

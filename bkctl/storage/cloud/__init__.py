@@ -1,1 +1,1 @@
-"""The logic that all object stores share."""
+"""Provide the code that the S3, Google Cloud Storage and Azure backends share."""

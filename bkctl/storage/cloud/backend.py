@@ -56,7 +56,7 @@ class ListingPage(Struct, frozen=True):
 
 
 class CloudStorage(Storage):
-    """Objects in a bucket, below the prefix of a storage URL."""
+    """The base class of storages that keep their objects under a prefix in a cloud bucket."""
 
     # The service requires the size of every chunk except the last to be a multiple of this.
     chunk_multiple: ClassVar[int] = 1
@@ -158,8 +158,10 @@ class CloudStorage(Storage):
         self._put(name, data, exclusive=True)
 
     def _check_once(self) -> None:
-        """Check the bucket's settings once. Every writer starts by creating or
-        taking over a lock.
+        """Check, on the first call only, that the bucket's settings allow bkctl to write backups.
+
+        Every writer reaches this check, because it starts by creating or taking over a repository
+        lock.
         """
         if not self._is_checked:
             self._check_place()
@@ -242,8 +244,8 @@ class CloudStorage(Storage):
         self._uploads.pop(name, None)
 
     def _get_or_start_upload(self, name: str, identity: Identity) -> UnfinishedUpload:
-        """Return the state of an earlier upload of the same file, or a new
-        state if there is none.
+        """Return the saved state of an interrupted upload of the same file, or
+        create a new state.
         """
         unfinished = self._uploads.get(name)
         if unfinished is not None and unfinished.identity != identity:
@@ -326,15 +328,18 @@ class CloudStorage(Storage):
     def _pages(
         self, prefix: str, folder: str, start: str, delimiter: str = ""
     ) -> Iterator[ListingPage]:
-        """Yield pages of the keys that begin with `folder`, in order, starting at `start`.
+        """List the bucket's object keys that begin with `folder`, and yield them in sorted pages.
 
-        `start` itself may or may not be included. `prefix` is used only in error messages.
+        The listing starts at the key `start`, which may or may not be included. `prefix` is used
+        only in error messages.
         """
 
     @abstractmethod
     def _get(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
-        """Read exactly `length` (> 0) bytes of a version; verify the checksum
-        of a complete read.
+        """Download exactly `length` bytes at `offset` from the object version that `stored`
+        describes.
+
+        `length` must be positive. If the entire object is read, its checksum is verified.
         """
 
     def _get_end(self, name: str, length: int, size: int) -> tuple[Stored, bytes] | None:
@@ -379,9 +384,7 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _begin_upload(self, name: str, file: BinaryIO, size: int) -> Upload:
-        """Start the upload of a file larger than one chunk, without moving the
-        position of `file`.
-        """
+        """Start a chunked upload of a large file, without changing the file's read position."""
 
     @abstractmethod
     def _delete(self, name: str) -> None:
@@ -389,11 +392,16 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _delete_many(self, names: Sequence[str]) -> Sequence[str] | None:
-        """Delete objects in one request; return those not deleted, or None if unsupported."""
+        """Delete several objects in one request, and return the names of those not deleted.
+
+        Returns None if the service does not support batch deletion.
+        """
 
     @abstractmethod
     def _delete_version(self, name: str, version: str) -> None:
-        """Delete an object if it is still that version, else raise ChangedError."""
+        """Delete an object if it still has the given version. Raises
+        ChangedError if it does not.
+        """
 
     @abstractmethod
     def _disconnect(self) -> None:
@@ -413,10 +421,11 @@ def _is_name(name: str) -> bool:
 
 
 class Stored(Struct, frozen=True):
-    """The metadata of one version of an object; `version` is its generation or ETag.
+    """The metadata of one version of an object in a cloud bucket.
 
-    `modified` is in Unix seconds. `crc32c` is the checksum that the service reports, or None if it
-    reports none. `kept_until` is as in ObjectInfo.
+    `version` is the object's generation or ETag. `crc32c` is the checksum that the service reports,
+    if any. `modified` and `kept_until` are Unix times. The object is protected from deletion until
+    `kept_until`, which is 0 if it is not protected.
     """
 
     size: int

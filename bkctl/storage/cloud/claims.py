@@ -27,31 +27,34 @@ _MOST_SECONDS = 60.0
 
 
 class ClaimObjects(Protocol):
-    """The storage operations for claim markers. Unlike Storage, they accept temporary names."""
+    """The storage operations for the empty marker objects with which writers exclude each other.
+
+    Unlike the methods of Storage, they accept names that are reserved for temporary files.
+    """
 
     @property
     def url(self) -> str:
         """The storage URL, for error messages."""
 
     def put_mark(self, name: str) -> None:
-        """Write an empty object."""
+        """Write an empty marker object, which tells other writers that a write is in progress."""
 
     def marks(self, prefix: str) -> list[tuple[str, float]]:
         """Return the name and Unix write time of each object whose name begins with `prefix`."""
 
     def remove_mark(self, name: str) -> None:
-        """Remove a marker if it exists."""
+        """Delete the marker object `name` if it exists."""
 
 
 @contextmanager
 def exclusive_claim(
     marks: ClaimObjects, name: str, clock: Callable[[], float] = time.monotonic
 ) -> Iterator[Callable[[], None]]:
-    """Exclude other writers that claim `name` for the duration of the `with` block.
+    """Get exclusive write access to the object `name` for the duration of a `with` block.
 
-    Yields a function that must be called just before writing, to check that the claim has not
-    expired. Both this context manager and that function raise TransientError if the caller should
-    retry.
+    Access is claimed by writing a marker object that other writers can see. The block receives a
+    function to call just before writing, which checks that the claim has not expired.
+    TransientError is raised if another writer has a claim or this claim has expired.
     """
     check_name(name)
     prefix = f"{TEMPORARY_PREFIX}claim-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"
@@ -72,7 +75,7 @@ def exclusive_claim(
                 name,
                 (
                     "cannot be written: the claim marker just written is missing from the bucket "
-                    "listing"
+                    "listing, so bkctl cannot rule out a concurrent writer"
                 ),
             )
         others = {each: at for each, at in found.items() if each != own}

@@ -27,7 +27,10 @@ _CHECKS = {
     404: "check the bucket's name and the endpoint",
     408: "check the network",
     411: "check that the endpoint is an object storage service",
-    412: "another run is writing to the same location; let one of them finish",
+    412: (
+        "another run is writing to the same location; let one of them finish before starting "
+        "the other"
+    ),
     429: "the service limits requests; lower --jobs or --rate-limit",
     501: "the service does not support this request; use another endpoint",
 }
@@ -50,10 +53,10 @@ def status_failure(
     check: str = "",
     retry_after: str | None = None,
 ) -> StorageError:
-    """Build the error for an HTTP status; `what` is the failure and `message` the service's text.
+    """Build the StorageError for a request that a cloud service answered with an HTTP error.
 
-    `check` overrides the default remedy for the status. `retry_after` is the response's Retry-After
-    header.
+    `what` says which operation failed, and `message` is the service's error text. `check` replaces
+    the default remedy for the status. `retry_after` is the response's Retry-After header.
     """
     reason = _WHAT.get(status, "the service failed" if status >= 500 else "the request is refused")
     service_message = _shortened(message)

@@ -14,13 +14,17 @@ _PAID_STEP = 64 << 10
 _READ_SIZE = 1 << 20
 
 Problem = Callable[[OSError | None], StorageError]
-"""A function that builds the error for an unreadable file, or for a truncated
-one if passed None.
+"""A function that builds the StorageError for a local file that cannot be read for upload.
+
+It receives the OSError, or None if the file is shorter than expected.
 """
 
 
 class FilePart:
-    """`size` bytes of an open file, starting at `offset`. `problem` builds the read errors."""
+    """A byte range of an open local file that is to be uploaded: `size` bytes at `offset`.
+
+    If a read fails, `problem` is called to build the exception.
+    """
 
     def __init__(self, file: BinaryIO, offset: int, size: int, problem: Problem) -> None:
         self._file, self._offset, self._size, self._problem = file, offset, size, problem
@@ -29,7 +33,9 @@ class FilePart:
         return self._size
 
     def read_at(self, offset: int, length: int) -> bytes:
-        """Read `length` bytes at `offset` within the part, or fewer if the part ends first."""
+        """Read `length` bytes at `offset` within this byte range, or fewer if
+        the range ends first.
+        """
         length = min(length, self._size - offset)
         if length <= 0:
             return b""
@@ -42,11 +48,14 @@ class FilePart:
         return data
 
     def data(self) -> bytes:
-        """Read the entire part into memory."""
+        """Read this entire byte range of the file into memory."""
         return self.read_at(0, self._size)
 
     def crc32c(self, before: int = 0, length: int | None = None) -> int:
-        """Return the CRC-32C of the part or its first `length` bytes, continuing from `before`."""
+        """Return the CRC-32C of this byte range, or of its first `length` bytes.
+
+        `before` is the CRC-32C of the preceding bytes, from which the computation continues.
+        """
         end = self._size if length is None else length
         for offset in range(0, end, _READ_SIZE):
             before = crc32c(self.read_at(offset, min(_READ_SIZE, end - offset)), before)
@@ -54,7 +63,10 @@ class FilePart:
 
 
 class FileBody:
-    """A FilePart as a streamed HTTP request body. If set, `take` applies the rate limit."""
+    """An HTTP request body that streams a byte range of a local file.
+
+    If `take` is set, it is called with the size of each read and waits for the rate limit.
+    """
 
     def __init__(self, part: FilePart) -> None:
         self._part, self._at = part, 0
@@ -64,7 +76,10 @@ class FileBody:
         return len(self._part)
 
     def read(self, size: int = -1) -> bytes:
-        """Wait for the rate limit, then return the next bytes: at most `size`, and one block."""
+        """Return the next bytes of the request body, after waiting for the rate limit.
+
+        The result has at most `size` bytes, and never more than 256 KiB.
+        """
         step = BLOCK if self.take is None else _PAID_STEP
         piece = self._part.read_at(self._at, step if size < 0 else min(size, step))
         if piece and self.take is not None:

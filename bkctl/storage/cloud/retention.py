@@ -36,7 +36,10 @@ class Retention(Struct, frozen=True):
 
 
 def retention_option(spec: StorageSpec) -> Retention | None:
-    """Read the options `retain` and `retain-mode`; None without them. Raises UsageError."""
+    """Parse the storage URL options `retain` and `retain-mode` into a Retention.
+
+    Returns None if neither is set. Raises UsageError if they are invalid.
+    """
     text, mode = spec.option("retain"), spec.option("retain-mode")
     if text is None:
         if mode is not None:

@@ -34,7 +34,7 @@ class Upload(Protocol):
         """The file offset at which the next chunk starts."""
 
     def resume(self, file: BinaryIO) -> None:
-        """Determine where to resume after a failure, and set `offset` accordingly."""
+        """Set `offset` to the position in the file at which an interrupted upload must continue."""
 
     def send(self, part: FilePart) -> None:
         """Upload the next chunk, or as much of it as the service accepts, and advance `offset`."""

@@ -1,1 +1,1 @@
-"""Google Cloud Storage."""
+"""Store backups in Google Cloud Storage."""

@@ -151,7 +151,11 @@ class GcsStorage(CloudStorage):
             except NotFound:
                 raise not_found(self.url, name) from None
         if len(data) != length:
-            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
+            raise damaged(
+                self.url,
+                name,
+                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
+            )
         if length == stored.size and stored.crc32c not in (None, crc32c(data)):
             raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
         return bytes(data)
@@ -175,7 +179,11 @@ class GcsStorage(CloudStorage):
                     return None
                 data = answer.raw.read(length + 1, decode_content=False)
         if len(data) != min(length, stored.size):
-            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
+            raise damaged(
+                self.url,
+                name,
+                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
+            )
         if len(data) == stored.size and stored.crc32c not in (None, crc32c(data)):
             raise damaged(self.url, name, "was corrupted during download (crc32c mismatch)")
         return stored, data
@@ -238,8 +246,8 @@ class GcsStorage(CloudStorage):
             raise retention_blocks_lock_error(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Save files without looking up their generations, because the names
-        are known to be new.
+        """Upload new files to `folder`, skipping the usual lookup of an existing object's
+        generation.
         """
         names = {f"{folder}/{name}" for name in files}
         self._new_names |= names
@@ -270,10 +278,12 @@ class GcsStorage(CloudStorage):
         return SessionUpload(self, Session(str(url), self._session, self._timeout), name, size)
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """Check, after a failed precondition, that the stored object is the one being written.
+        """Raise StorageError unless the object in the bucket has the size and CRC-32C just
+        uploaded.
 
-        An earlier attempt may have succeeded without a response. Raises StorageError if another
-        writer has changed the object.
+        This is called when GCS rejects an upload because the object has changed. A match means that
+        an earlier attempt succeeded but its response was lost. A mismatch means that another writer
+        changed the object.
         """
         stored = self._head(name)
         if stored is None or (stored.size, stored.crc32c) != (size, crc):
@@ -495,7 +505,10 @@ def retain(blob: Any, retention: Retention, until: datetime) -> None:
 
 
 def kept_until(blob: Any) -> float:
-    """Return the Unix time until which an object is retained: infinity for a hold, 0 if none."""
+    """Return the Unix time until which GCS protects an object from deletion.
+
+    The result is infinity if the object has a hold, and 0 if it is not protected.
+    """
     if blob.temporary_hold or blob.event_based_hold:
         return math.inf
     known = (blob.retention_expiration_time, blob.retention.retain_until_time)

@@ -99,7 +99,7 @@ def _credentials(spec: StorageSpec, endpoint: str) -> Any:
         if path is not None:
             what, check = "the credentials file cannot be used", "check its path and content"
         else:
-            what = "there are no credentials"
+            what = "cannot access Google Cloud Storage: there are no credentials"
             check = (
                 "set GOOGLE_APPLICATION_CREDENTIALS, run `gcloud auth application-default "
                 "login`, or add ?credentials-file=PATH to the storage URL"

@@ -176,8 +176,9 @@ class SessionUpload:
             raise self._owner.network_failure(self._name, _WHAT, e) from e
 
     def _reached(self, response: requests.Response) -> int:
-        """Return the number of bytes stored according to a response, and keep
-        any object metadata.
+        """Return how many bytes of the upload GCS has stored, according to its response.
+
+        If the response completes the upload, the new object's metadata is saved for verification.
         """
         status = response.status_code
         if status in (http.client.OK, http.client.CREATED):

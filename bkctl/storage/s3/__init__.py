@@ -1,1 +1,1 @@
-"""Amazon S3 and compatible object stores."""
+"""Store backups in Amazon S3 and compatible object stores."""

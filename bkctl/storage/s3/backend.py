@@ -164,7 +164,10 @@ class S3Storage(CloudStorage):
             )
 
     def _raise_detailed_error(self, key: str, error: ClientError) -> None:
-        """Repeat a refused HEAD as a GET to raise its cause, as HEAD responses have no body."""
+        """If S3 refused a HEAD request, send a GET for the same key to raise a more detailed error.
+
+        A HEAD response has no body, so it does not say why the request was refused.
+        """
         if status_of(error) in (400, 401, 403):
             self.client.get_object(Bucket=self._bucket, Key=key, Range="bytes=0-0")["Body"].close()
 
@@ -199,7 +202,11 @@ class S3Storage(CloudStorage):
         part = f"bytes={offset}-{offset + length - 1}"
         found, data = self._fetch(name, Range=part, IfMatch=stored.version)
         if len(data) != length:
-            raise damaged(self.url, name, f"received {len(data)} bytes instead of {length}")
+            raise damaged(
+                self.url,
+                name,
+                f"was not downloaded correctly: received {len(data)} bytes instead of {length}",
+            )
         if length == stored.size and not download_matches_checksum(data, stored, found):
             raise damaged(self.url, name, "was corrupted during download (checksum mismatch)")
         return data
@@ -220,8 +227,9 @@ class S3Storage(CloudStorage):
         return stored, data
 
     def _fetch(self, name: str, **which: str) -> tuple[Mapping[str, Any], bytes]:
-        """Read a byte range and return the response and its bytes; both are
-        empty if unsatisfiable.
+        """Send a GetObject request for a byte range, and return the response and the bytes.
+
+        Both are empty if the range is outside the object.
         """
         key = self._key(name)
         with self.reporting(name, "cannot be read"):
@@ -460,7 +468,10 @@ class S3Storage(CloudStorage):
             raise TransientError(str(e), is_answer=True) from e
 
     def _has_renewed(self, expired: S3Client) -> bool:
-        """Replace the client whose token expired if possible; return whether a newer one exists."""
+        """Replace an S3 client whose session token has expired, by loading the credentials again.
+
+        Returns whether a client newer than `expired` is now available.
+        """
         with self._renewing:
             now = time.monotonic()
             if self._client is expired:

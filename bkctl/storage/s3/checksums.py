@@ -16,7 +16,9 @@ from bkctl.storage.s3.failures import status_of
 
 
 class SentChecksums:
-    """The checksum headers to send, adjusted whenever the service rejects a request."""
+    """A sender of S3 uploads that tracks which checksum headers (CRC-32C, MD5)
+    the service accepts.
+    """
 
     def __init__(self) -> None:
         self.are_crc32c, self._are_md5 = True, False
@@ -47,8 +49,9 @@ class SentChecksums:
         return self.send(data, send, **arguments)
 
     def learns_from(self, error: ClientError) -> bool:
-        """Adjust the checksum headers if `error` asks for others, and return
-        whether they changed.
+        """Switch to other checksum headers if the S3 error shows that the service requires that.
+
+        Returns whether the headers changed, in which case the request should be sent again.
         """
         error_text = " ".join(map(str, error.response.get("Error", {}).values())).lower()
         if "content-md5" in error_text and not self._are_md5 and self.are_crc32c:

@@ -58,7 +58,9 @@ _CODE_CHECKS = {
     "InvalidToken": _CREDENTIALS,
     "PathStyleDomainForbidden": "add the option force-path-style=false",
     "PermanentRedirect": "check the region and endpoint options",
-    "RequestTimeTooSkewed": "set this machine's clock",
+    "RequestTimeTooSkewed": (
+        "the local time differs too much from the service's; set this machine's clock"
+    ),
     "SecondLevelDomainForbidden": "add the option force-path-style=false",
     "SignatureDoesNotMatch": _CREDENTIALS,
 }
@@ -127,7 +129,11 @@ def _answer_failure(url: str, name: str, what: str, error: ClientError, check: s
 
 
 def credentials_unavailable_error(url: str, name: str, what: str) -> TransientError:
-    """Build a retryable error, as a machine's or container's credentials may arrive late."""
+    """Build the error for AWS credentials that cannot be obtained.
+
+    The error is retryable, because a machine or container may get its credentials shortly after it
+    starts.
+    """
     check = "check the profile, and the role of this machine or container"
     return TransientError(
         str(failure(url, name, f"{what} (credentials cannot be obtained)", check))

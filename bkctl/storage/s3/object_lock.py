@@ -56,8 +56,9 @@ def check_bucket(url: str, client: S3Client, bucket: str, mode: str) -> None:
 
 
 def kept_until(found: Mapping[str, Any]) -> float:
-    """Return the Unix time until which an object is locked: infinity for a
-    legal hold, 0 if none.
+    """Return the Unix time until which S3 Object Lock protects an object from deletion.
+
+    The result is infinity for a legal hold, and 0 if the object is not protected.
     """
     if found.get("ObjectLockLegalHoldStatus") == "ON":
         return math.inf

@@ -81,7 +81,7 @@ class MultipartUpload:
         """Do nothing: a part whose response was lost is simply sent again."""
 
     def send(self, part: FilePart) -> None:
-        """Send one part."""
+        """Upload the next chunk of the file as one part of the multipart upload."""
         data = part.data()
         crc = encoded_crc32c(data)
         with self._owner.reporting(self._name, _WHAT):
@@ -92,10 +92,16 @@ class MultipartUpload:
                 )
             except ClientError as e:
                 if _is_unknown(e):
-                    raise self._lost("the service no longer knows the upload ID") from e
+                    raise self._lost(
+                        "the service no longer knows the upload ID of this multipart upload"
+                    ) from e
                 raise
         if not upload_matches_checksum(data, crc, answer):
-            raise damaged(self._owner.url, self._name, "a part was corrupted during upload")
+            raise damaged(
+                self._owner.url,
+                self._name,
+                "a part was corrupted during upload (checksum mismatch)",
+            )
         self._parts.append(Part(answer["ETag"], crc))
         self._offset += len(data)
 
@@ -115,7 +121,9 @@ class MultipartUpload:
                 if not _is_unknown(e):
                     raise
                 if not self._is_completed():
-                    raise self._lost("the service no longer knows the upload ID") from e
+                    raise self._lost(
+                        "the service no longer knows the upload ID of this multipart upload"
+                    ) from e
                 return
         stored = self._owner.head(self._name)
         if stored is None or stored.size != self._offset:

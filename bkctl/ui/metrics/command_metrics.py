@@ -22,7 +22,10 @@ _LAST_SUCCESS = "last_success_"
 
 
 class MetricFamily(Struct, frozen=True):
-    """The definition of one metric. Counter names without `_total` come from TiKV and are kept."""
+    """The definition of one Prometheus metric: its name, type, help text, labels and buckets.
+
+    Counters that are named after a TiKV metric keep that name, without the usual `_total` suffix.
+    """
 
     name: str
     kind: type[Gauge] | type[Counter] | type[Histogram]
@@ -67,7 +70,9 @@ class CommandMetrics(Listener):
         return render_accumulated(self._registry, before, self._exposed_name, self._is_kept)
 
     def _usable(self, before: Samples) -> Samples:
-        """Return the previous samples without histograms whose buckets differ from today's."""
+        """Return the previous run's samples, leaving out histograms whose buckets have since
+        changed.
+        """
         usable = dict(before)
         for family in self._families:
             buckets = {float(bound) for bound in (*family.buckets, math.inf)}
@@ -85,7 +90,11 @@ class CommandMetrics(Listener):
                 yield dict(labels)
 
     def _exposed_name(self, family: str) -> str:
-        """Return a counter's exported name, which ends in `_total` unless TiKV's name does not."""
+        """Return the name under which a counter is written to the metrics file.
+
+        The name ends in `_total`, except for counters that are named after a TiKV metric without
+        it.
+        """
         return family if family.removeprefix(self.prefix) in self._names else f"{family}_total"
 
     def _is_kept(self, name: str) -> bool:

@@ -95,7 +95,7 @@ def _speed(details: BackupDetails) -> Iterator[str]:
         yield "<h3>The slowest ranges</h3>\n"
         most = pace.slowest[0].seconds or 1.0
         yield html.bars(_slow(each, most) for each in pace.slowest[:_MAX_LISTED])
-        yield html.legend([("", "reading"), ("pale", "storing, while the next is read")])
+        yield html.legend([("", "reading"), ("pale", "storing, while the next range is read")])
 
 
 def _rates(pace: Pace) -> str:
@@ -142,7 +142,10 @@ def _regions(details: BackupDetails) -> Iterator[str]:
 
 
 def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
-    """Yield a bar for each (name, note, totals) group, scaled by its stored size."""
+    """Yield one bar chart row for each column family or Region, scaled by its stored size.
+
+    Each entry of `groups` is a label, a note, and the size and record count of its backup files.
+    """
     most = max((totals.size for _, _, totals in groups), default=0) or 1
     for name, note, totals in groups:
         spans = (BarSpan(0.0, totals.size / most),)

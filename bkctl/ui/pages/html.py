@@ -38,7 +38,11 @@ class BarSpan(Struct, frozen=True):
 
 
 class Bar(Struct, frozen=True):
-    """A bar chart row: a label indented by `depth` levels and a value, each with a note below."""
+    """One row of an HTML bar chart: a label, the bar's segments and a value.
+
+    `note` is shown below the label, and `value_note` below the value. The label is indented by
+    `depth` levels.
+    """
 
     label: str
     note: str
@@ -144,7 +148,11 @@ def _span(span: BarSpan) -> str:
 
 
 def columns(shown: Sequence[ChartColumn], most: str, ends: Sequence[str]) -> str:
-    """Return an HTML column chart; `most` labels its maximum and `ends` its horizontal axis."""
+    """Return the HTML of a column chart.
+
+    `most` is the label for the top of the vertical axis. `ends` holds the labels for the left and
+    right ends of the horizontal axis.
+    """
     drawn = "".join(
         f'<rect x="{place + 0.1:.1f}" y="{100 - column.height * 100:.2f}" width="0.8" '
         f'height="{column.height * 100:.2f}" class="{column.look}">'

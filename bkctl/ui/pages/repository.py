@@ -41,7 +41,7 @@ def repository_page(catalog: Catalog, now: float) -> str:
                     (format_count(len(complete)), "complete backups"),
                     (format_size(sum(fact.size for fact in facts)), "stored"),
                     (format_count(sum(fact.total_kvs for fact in facts)), "records"),
-                    (_age(complete, now), "since the newest"),
+                    (_age(complete, now), "since the newest backup"),
                 ]
             ),
             html.section("Problems", html.lines(_troubles(found)), look="bad"),

@@ -27,7 +27,7 @@ class Timeline:
         self._first, self._last = min(times, default=0), max(times, default=0)
 
     def axis(self) -> list[str]:
-        """Return time labels at each quarter of the axis, or none if it spans no time."""
+        """Return five evenly spaced date labels for the timeline, or none if it has zero length."""
         span = self._last - self._first
         if not span:
             return []
@@ -36,7 +36,11 @@ class Timeline:
         return [f"{to_datetime(compose(moment)):{form}}" for moment in quarters]
 
     def bar(self, backup: BackupSummary, notes: Iterable[str] = (), depth: int = 0) -> Bar:
-        """Return a bar from a backup's start to its end timestamp; a dot for a full backup."""
+        """Return the timeline row for a backup: a bar from its start timestamp to its end
+        timestamp.
+
+        A full backup has no start timestamp, so it is drawn as a dot.
+        """
         facts = backup.facts
         end = self._place(facts.end_ts)
         start = self._place(facts.start_ts) if facts.start_ts else end
@@ -56,7 +60,10 @@ class Timeline:
 
 
 def format_time_range(backup: BackupSummary) -> str:
-    """Format a backup's time range to the minute, or return its kind if it has no timestamps."""
+    """Format the time range that a backup covers, to the minute.
+
+    A backup without timestamps is described only by its kind, such as `full`.
+    """
     facts = backup.facts
     if not facts.end_ts:
         return facts.kind

@@ -11,7 +11,9 @@ from bkctl.ui.terminal.human import format_count, format_duration, format_size
 
 
 class ActiveRange(Struct):
-    """The range that a worker is processing, with the pairs and bytes it has written so far."""
+    """A key range that a worker is backing up, with the key-value pairs and
+    bytes written so far.
+    """
 
     backup_range: JobRange
     kvs: int = 0
@@ -19,9 +21,9 @@ class ActiveRange(Struct):
 
 
 class ProgressCounters:
-    """Progress totals of a run, updated by the same sequence of events that a listener receives.
+    """The counts of key ranges, key-value pairs and bytes that a run has processed so far.
 
-    `clock` returns monotonic seconds.
+    Progress listeners update the counts and display them. `clock` returns monotonic seconds.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -42,12 +44,17 @@ class ProgressCounters:
         self.workers[worker] = ActiveRange(backup_range)
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
-        """Record how many pairs and bytes of its current range a worker has written so far."""
+        """Record how many key-value pairs and bytes a worker has written for
+        its current key range.
+        """
         if (work := self.workers.get(worker)) is not None:
             work.kvs, work.plain_bytes = kvs, plain_bytes
 
     def range_done(self, worker: int, kvs: int, plain_bytes: int, count: int = 1) -> None:
-        """Record that a worker has saved its range, which may combine `count` planned ranges."""
+        """Record that a worker has finished its key range, and add its output to the totals.
+
+        `count` is the number of planned ranges that were combined into this one.
+        """
         self.done += count
         self._done_kvs += kvs
         self._done_bytes += plain_bytes
@@ -99,7 +106,11 @@ class ProgressCounters:
         return self.elapsed * (1 - fraction) / fraction if fraction > 0 else None
 
     def format_summary(self, *, finished: bool = False) -> str:
-        """Format the progress as one line, ending with the time left or, if finished, taken."""
+        """Format the counts of ranges, keys and bytes, and the throughput, as one progress line.
+
+        The line ends with the estimated remaining time, or with the elapsed time if `finished` is
+        true.
+        """
         parts = [
             f"{format_count(self.done)}/{format_count(self.total, 'range')}",
             # A comparison by hash counts bytes but no keys.

@@ -1,4 +1,4 @@
-"""Provide helpers for progress displays: the failure line, and streams that ignore errors."""
+"""Provide helpers for progress displays: format failed key ranges, and ignore write errors."""
 
 from __future__ import annotations
 
@@ -58,5 +58,5 @@ class LogFileOnlyStream(QuietStream):
         super().__init__(io.StringIO())
 
     def write(self, text: str) -> int:
-        """Write nothing."""
+        """Discard the text, and return its length as if it had been written."""
         return len(text)

@@ -33,7 +33,7 @@ class RichListener(Listener):
         *,
         says_why: bool = True,
     ) -> None:
-        """Draw on `stream`, which the caller has found to be a terminal."""
+        """Create a live progress display on `stream`, which must be a terminal."""
         file = cast("IO[str]", stream)
         self._console = Console(file=file, force_terminal=True, width=width, highlight=False)
         self._tally = ProgressCounters(clock)

@@ -11,12 +11,13 @@ PERIOD_SECONDS = 10.0
 
 
 class PeriodicListener(Listener):
-    """A listener that counts progress and calls `show_progress`, which subclasses
-    implement, periodically.
+    """The base class of progress listeners that report at fixed intervals and at the end of a run.
+
+    Subclasses implement `show_progress`.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        """`clock` must return monotonic seconds."""
+        """Create a listener that measures time with `clock`, which returns monotonic seconds."""
         self._clock = clock
         self.tally = ProgressCounters(clock)
         self._last = clock()

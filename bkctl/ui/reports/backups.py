@@ -62,7 +62,10 @@ def summary_document(backup: BackupSummary) -> dict[str, object]:
 
 
 def describe_window(backup: BackupSummary) -> str:
-    """Format a backup's time range, or return its kind if it has no timestamps."""
+    """Format the time range that a backup covers.
+
+    A backup without timestamps is described only by its kind, such as `full`.
+    """
     facts = backup.facts
     if not facts.end_ts:
         return facts.kind

@@ -42,7 +42,11 @@ _COLUMNS = (
 
 
 def catalog_document(catalog: Catalog) -> dict[str, object]:
-    """Return a catalog as JSON: the backups by name, and the totals of the complete ones."""
+    """Return the JSON document that `list --json` prints.
+
+    It has a summary of each backup, and the total files, bytes and key-value pairs of the complete
+    backups.
+    """
     complete = [backup for backup in catalog.backups if backup.is_complete]
     return {
         "storage": catalog.url,
@@ -67,7 +71,10 @@ def _summary_document(catalog: Catalog, backup: BackupSummary) -> dict[str, obje
 
 
 def print_catalog(page: Page, catalog: Catalog, now: float) -> None:
-    """Print a catalog's backup chains as trees, and its totals; `now` is in Unix seconds."""
+    """Print a repository's backup chains as trees, followed by the total size and counts.
+
+    `now` is the current Unix time, from which each backup's age is computed.
+    """
     if not catalog.backups:
         page.line(f"{catalog.url}: no backups")
         return

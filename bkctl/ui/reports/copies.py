@@ -43,7 +43,9 @@ def copy_document(request: CopyRequest, result: CopyResult) -> dict[str, object]
 
 
 def print_copies(page: Page, request: CopyRequest, result: CopyResult) -> None:
-    """Print the copy result of each backup, followed by the totals."""
+    """Print the result of `bkctl copy` for each backup, then the number and
+    size of those copied.
+    """
     for backup in result.backups:
         _print_one(page, backup)
     copied = [backup for backup in result.backups if backup.state is CopyState.COPIED]

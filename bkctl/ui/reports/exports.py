@@ -63,7 +63,7 @@ def _status(report: ExportReport) -> str:
 
 
 def without_names(report: ExportReport) -> ExportReport:
-    """Return a copy of the report with every table name replaced by the redaction mark."""
+    """Return a copy of an export report with every database and table name replaced by `?`."""
     names = [f"{each.database}.{each.table}" for each in report.tables]
     names.sort(key=len, reverse=True)
 
@@ -84,7 +84,9 @@ def without_names(report: ExportReport) -> ExportReport:
 
 
 def print_export(page: Page, report: ExportReport) -> None:
-    """Print each exported table's row count and size, followed by the totals."""
+    """Print each exported table's row count and size, then the total rows and
+    size of the export.
+    """
     for each in report.tables[:_MAX_SHOWN]:
         rows = "" if report.is_planned else f"{format_count(each.rows, 'row')}, "
         page.line(f"{each.database}.{each.table}: {rows}{format_size(each.size)}")
@@ -101,7 +103,7 @@ def print_export(page: Page, report: ExportReport) -> None:
         took = format_duration(report.seconds)
         outcome = f"{format_count(report.rows, 'row')}, {format_size(report.size)} in {took}"
     else:
-        outcome = "incomplete; run the command again with --resume to continue"
+        outcome = "incomplete; run the command again with --resume to continue the export"
     if report.left_out:
         outcome += f"; {format_count(len(report.left_out), 'table')} left out"
     page.line(f"{page.bold(report.to)}: {outcome}, {as_of}")

@@ -75,7 +75,10 @@ def print_answer(page: Page, entry: Entry) -> None:
 
 
 def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
-    """Return a line that says why a key has no value; `backups` is the chain, oldest first."""
+    """Return a message that says why a key lookup in a backup found no value.
+
+    `backups` holds the names of the backups in the chain that was searched, oldest first.
+    """
     what = _STATES[answer.state].format(answer.backup or " → ".join(backups))
     as_of = f" (as of {format_ts(end_ts)})" if end_ts else ""
     reason = f": {answer.remark}" if answer.remark else ""
@@ -83,7 +86,10 @@ def missing_line(answer: Answer, backups: Sequence[str], end_ts: int) -> str:
 
 
 def pair_rows(entries: Iterator[Entry]) -> Iterator[tuple[object, ...]]:
-    """Yield a row of JSON values for each key that was found, in the order of PAIR_COLUMNS."""
+    """Yield one row of JSON values for each key-value pair that was read from a backup.
+
+    The values are the key, value, commit timestamp, backup name, table name and decoded table row.
+    """
     for entry in entries:
         each = entry.answer
         row = None if entry.row is None else row_document(entry.row)

@@ -49,17 +49,21 @@ class MapProblem(Struct, frozen=True):
     reason: str
 
     def as_json(self) -> dict[str, object]:
-        """Return the keys as JSON, with the Region ID and the reason unless this is a gap."""
+        """Return this Region map problem as a JSON object with its key range, Region ID and reason.
+
+        A gap between Regions has only the key range.
+        """
         if self.region_id is None:
             return self.keys.as_json()
         return {"region_id": self.region_id, **self.keys.as_json(), "reason": self.reason}
 
 
 class ClusterRow(Struct, frozen=True):
-    """A Region of a multi-store plan, with the ID of the store it is read from and the reason.
+    """One row of the plan for a backup of several stores: a Region and the store to read it from.
 
-    `lacking` describes the voters that are missing for a quorum. `refusal` is the (error kind,
-    message) if the Region cannot be read.
+    `why` says why that store's replica was selected. `lacking` describes the voters that are
+    missing for a Raft quorum. If the Region cannot be read, `refusal` holds the error kind and
+    message.
     """
 
     region: Region
@@ -70,7 +74,10 @@ class ClusterRow(Struct, frozen=True):
 
 
 def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
-    """Convert gaps to raw user keys; raise CorruptionError if a bound is invalid for the mode."""
+    """Convert the key ranges that no Region covers from encoded keys to raw user keys.
+
+    `is_raw` is true for RawKV data. Raises CorruptionError if a key cannot be decoded.
+    """
     return [
         KeyRangeCell(to_raw_key(gap.start_key, is_raw), to_raw_key(gap.end_key, is_raw))
         for gap in gaps
@@ -80,9 +87,10 @@ def raw_gaps(gaps: Iterable[Gap], is_raw: bool) -> list[KeyRangeCell]:
 def print_plan(
     page: Page, plan: Plan, is_raw: bool, chosen: dict[int, tuple[int, str]] | None = None
 ) -> None:
-    """Print a plan's ranges, totals, skipped Regions and gaps.
+    """Print a backup plan: its key ranges, their estimated total size, skipped Regions and gaps.
 
-    `chosen` maps each Region ID to the ID of the store it is read from and the reason.
+    `chosen` maps each Region ID to the ID of the store that it is read from and the reason for that
+    choice.
     """
     columns: list[TextColumn] = []
     for first in range(0, len(plan.ranges), _BATCH_ROWS):
@@ -136,9 +144,10 @@ def print_cluster(
     *,
     is_raw: bool,
 ) -> None:
-    """Print the Regions of several stores, the reason for each refused Region, and the gaps.
+    """Print the plan for a backup of several stores: which store each Region is read from.
 
-    Keys are passed encoded. They are shown decoded, or unchanged if they cannot be decoded.
+    It also shows why a Region cannot be read, and the key ranges that no Region covers. Keys are
+    passed encoded, and are shown decoded where possible.
     """
     columns: list[TextColumn] = []
     for first in range(0, len(rows), _BATCH_ROWS):

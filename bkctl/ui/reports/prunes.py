@@ -21,7 +21,10 @@ _RUNS = (DirectoryKind.LEFTOVER, DirectoryKind.HALF_DELETED)
 def prune_document(
     plan: PrunePlan, policy: RetentionPolicy, leftovers_after: int, removed: Collection[str] | None
 ) -> dict[str, object]:
-    """Return a prune's JSON document; `removed` holds the deleted names, or None in a dry run."""
+    """Return the JSON document that `prune --json` prints.
+
+    `removed` holds the names of the deleted directories, or is None in a dry run.
+    """
     return {
         **removal_document(plan, removed),
         "policy": {**asdict(policy), "leftovers_after": leftovers_after},
@@ -30,7 +33,10 @@ def prune_document(
 
 
 def removal_document(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, object]:
-    """Return the action for each backup and leftover as JSON; `removed` is None in a dry run."""
+    """Return a JSON document that says whether each backup or unfinished backup is kept or removed.
+
+    `removed` holds the names of the deleted directories, or is None in a dry run.
+    """
     return {
         "storage": plan.url,
         "dry_run": removed is None,
@@ -75,7 +81,7 @@ def _freed(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, int]:
 
 
 def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
-    """Print whether each directory will be kept or removed, and why."""
+    """Print whether `bkctl prune` keeps or removes each directory of the repository, and why."""
     if not plan.decisions:
         page.line(f"{plan.url}: no backups")
         return

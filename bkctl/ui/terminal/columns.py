@@ -35,8 +35,9 @@ class KeyRangeCell(Struct, frozen=True):
 
 
 class TextColumn:
-    """A table column at least `least` wide, with one line per row and an
-    optional dim second one.
+    """A column of a text table, which pads its cells to a common width of at least `least`.
+
+    Each cell has one line from `lines`. If `below` is passed, each cell has a second, dimmed line.
     """
 
     def __init__(
@@ -62,7 +63,10 @@ class TextColumn:
         return [justify(line, width) for line in self._lines]
 
     def lines_below(self) -> Iterable[str]:
-        """Return each row's second line, padded; only spaces if the column has none."""
+        """Return the second line of each cell, padded to the column's width.
+
+        The lines are blank if the column has no second lines.
+        """
         if self._below is None:
             return repeat(" " * self.width, len(self._lines))
         justify, width = self._justify, self.width
@@ -88,7 +92,7 @@ def print_columns(
 
 
 def key_width(page: Page, others: Sequence[TextColumn]) -> int:
-    """Return the width available to each of two key columns next to the `others`."""
+    """Return the width of the start key and end key columns that fits next to the `others`."""
     taken = sum(column.width + len(_SPACE) for column in others)
     return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
 

@@ -1,4 +1,4 @@
-"""Format keys readably: TiDB row and index keys by table and handle, others as escaped text.
+"""Format keys for display: TiDB keys by table and row ID or index, and others as escaped text.
 
     row     t | table id (8) | _r | handle (8)           t100_r500
     index   t | table id (8) | _i | index id (8) | …     t100_i2_0380…
@@ -56,10 +56,9 @@ def with_names(text: str) -> str:
 
 
 def escape_key(raw_key: bytes) -> str:
-    """Return a key as printable ASCII, with \\n, \\r, \\t and \\xNN escapes and backslashes
-    doubled.
+    """Return a key as printable ASCII, in the form that `--key-format escaped` parses.
 
-    `--key-format escaped` parses this form.
+    Unprintable bytes become \\n, \\r, \\t or \\xNN, and backslashes are doubled.
     """
     return escaped(raw_key)
 

@@ -31,7 +31,7 @@ _PREFIXES = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: 
 
 
 class LogFormat(str, Enum):
-    """How lines on stderr are written."""
+    """The format of log lines on stderr: human-readable text or JSON."""
 
     TEXT = "text"
     JSON = "json"
@@ -107,7 +107,10 @@ def error(event: str, message: str, **fields: object) -> None:
 
 
 def detail(event: str, message: str, level: str = "info", /, **fields: object) -> None:
-    """Log an event only in JSON format; in text format it appears as progress or on stdout."""
+    """Log an event if the log format is JSON, and do nothing if it is text.
+
+    Use this for events that text mode already shows as progress or as a result on stdout.
+    """
     if is_json():
         _emit(level, event, message, fields)
 

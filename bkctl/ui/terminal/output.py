@@ -25,10 +25,10 @@ _quoted = json.encoder.encode_basestring_ascii
 
 
 def exact(value: object) -> object:
-    """Return a copy of a document with a `_text` string field for each integer field above 2^53.
+    """Return a copy of a JSON document in which large integer fields are repeated as strings.
 
-    For example, `end_ts` is repeated as `end_ts_text`, because tools that parse JSON numbers as
-    floats, such as jq 1.6, round timestamps.
+    For example, an `end_ts` above 2^53 is repeated as `end_ts_text`. Tools that parse JSON numbers
+    as floats, such as jq 1.6, would otherwise round timestamps.
     """
     if isinstance(value, dict):
         found: dict[str, object] = {}
@@ -52,8 +52,9 @@ def print_json(document: object) -> None:
 
 
 class OutputRows(Struct, frozen=True):
-    """A sequence of JSON objects that share the field names `columns`; each row
-    holds the values.
+    """Tabular data to be printed as JSON objects, one object per row.
+
+    `columns` holds the field names, and each row holds the values in the same order.
     """
 
     columns: Sequence[str]
@@ -108,9 +109,10 @@ def print_csv(header: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 class Page(Struct, frozen=True):
-    """A writer of text on stdout, `width` columns wide, with bold and dim type if `is_styled`.
+    """A writer of human-readable lines to stdout, which knows the output's width in characters.
 
-    Control characters are escaped, except for the styles that `bold` and `dim` added.
+    Bold and dim text are used only if `is_styled` is true. All other control characters are
+    escaped.
     """
 
     width: int
@@ -119,9 +121,10 @@ class Page(Struct, frozen=True):
 
     @classmethod
     def of_stdout(cls) -> Page:
-        """Return a page as wide as the terminal or $COLUMNS; unlimited and unstyled for pipes.
+        """Create a writer for stdout that is as wide as the terminal or $COLUMNS.
 
-        This also makes stdout replace characters that it cannot encode instead of raising an error.
+        Output to a pipe or file has no styles, and no width limit unless $COLUMNS is set. This also
+        makes stdout replace characters that it cannot encode instead of raising an error.
         """
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(errors="replace")

@@ -13,14 +13,22 @@ _MOST_LINES = 10_000
 
 
 class _Held:
-    """The buffered (is for stdout, text) lines; `lines` is None if buffering is off."""
+    """The output lines that --quiet is holding back until the command's outcome is known.
+
+    Each entry is a pair: whether the line is for stdout, and its text. `lines` is None if buffering
+    is off.
+    """
 
     lines: deque[tuple[bool, str]] | None = None
     answers_too = False
 
 
 def begin(*, answers_too: bool) -> None:
-    """Start buffering stderr output other than errors, and stdout too if `answers_too`."""
+    """Start buffering output for --quiet, until the command's outcome is known.
+
+    Messages on stderr are buffered, except for errors. Results on stdout are buffered if
+    `answers_too` is true.
+    """
     _Held.lines, _Held.answers_too = deque(maxlen=_MOST_LINES), answers_too
 
 
@@ -30,7 +38,11 @@ def is_on() -> bool:
 
 
 def hold(text: str, *, is_answer: bool = False) -> bool:
-    """Buffer a line, including its newline; return False if the caller must write it now."""
+    """Buffer a line of output if --quiet applies to it, and return whether it was buffered.
+
+    `text` includes the newline. `is_answer` is true for a result on stdout. If False is returned,
+    the caller must write the line itself.
+    """
     if _Held.lines is None or (is_answer and not _Held.answers_too):
         return False
     _Held.lines.append((is_answer, text))

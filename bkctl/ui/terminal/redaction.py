@@ -97,7 +97,7 @@ def _hidden_rows(
 
 
 def _hidden(name: str, value: Any) -> Any:
-    """Return the redacted form of the value of the field `name`."""
+    """Replace the keys and table names in the value of the JSON field `name` with `?`."""
     if isinstance(value, str):
         if name in _USER_FIELDS:
             return MARK if value else value
