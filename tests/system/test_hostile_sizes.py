@@ -145,7 +145,7 @@ def test_names_of_files_that_are_not_there_fill_no_memory(
     arguments = ("--to", tmp_path / "to") if command == "restore" else ()
     ended = measured(command, "large", "--storage", storage.url, *arguments)
     told = ended.stdout + ended.stderr
-    assert "names 10000 files and more, of which most are missing" in told
+    assert "lists at least 10000 files, of which most are missing" in told
     assert "Traceback" not in told
     assert ended.code in (1, 5)
     assert ended.peak < usual + 80

@@ -147,7 +147,7 @@ def test_bytes_that_mean_nothing_are_found_without_a_report(taken: Path) -> None
     with (taken / "backupmeta").open("ab") as file:
         file.write(b"\xb2\x01\x00")  # db_maps, which no archive needs
     assert told(of(taken)) == [
-        "backupmeta: the file contains bytes that bkctl would not have written"
+        "backupmeta: the file is corrupt: it contains bytes that bkctl would not have written"
     ]
 
 
@@ -207,7 +207,7 @@ def test_files_keep_to_the_backups_window_and_ranges(tmp_path: Path) -> None:
     assert told(made.backup_dir) == [
         f"{made.files[0].name}: the file's time range (9, 100] is not within the backup's "
         "time range (10, 100]",
-        f"{made.files[1].name}: the file's key range ends before it starts",
+        f"{made.files[1].name}: the file's key range ends before it starts, so backupmeta is corrupt",
     ]
 
 
