@@ -1,1 +1,4 @@
-"""Read a TiKV store's RocksDB without modifying it, using scans that never end early silently."""
+"""Read the RocksDB database of a TiKV store without modifying it.
+
+A scan that cannot read all of its data raises an error instead of returning a partial result.
+"""

@@ -37,10 +37,11 @@ from bkctl.store.snapshot.wal_replay import flush_logs
 
 
 class Replayer:
-    """Replays a store's WAL into its snapshot; subclasses can also apply the Raft log.
+    """Replays a store's write-ahead log (WAL) into the store's snapshot.
 
-    The call order is `start`, `pinned`, `replay`, and always `close`. If `is_led` is true, `replay`
-    is called by a coordinator of several stores instead of by `Source`.
+    Subclasses can also apply the Raft log. `Source` calls `start`, `pinned`, `replay` and `close`,
+    in that order. If `is_led` is true, several stores are replayed together, and their coordinator
+    calls `replay` instead.
 
     The methods raise CorruptionError for a corrupt log, SourceError for unreadable files, and
     StorageError if the snapshot directory is full.
@@ -52,21 +53,26 @@ class Replayer:
         self._is_cancelled = is_cancelled
 
     def start(self, layout: StoreLayout) -> None:
-        """Locate the logs and start any subprocess, before there are descriptors to inherit.
+        """Prepare for replay before the store snapshot is created; the base class does nothing.
 
-        Most stores that were shut down cleanly need no subprocess.
+        A subclass locates its logs and starts its subprocess here, so that the subprocess does not
+        inherit the snapshot's file descriptors.
         """
 
     def pinned(self, view: StoreSnapshot) -> None:
-        """Handle the creation of the store snapshot; subclasses snapshot their other logs here."""
+        """React to the creation of the store snapshot; the base class does nothing.
+
+        A subclass takes its own snapshot of the Raft log here.
+        """
 
     def has_work(self, view: StoreSnapshot) -> bool:
         """Return whether the snapshot has any log records to replay."""
         return view.has_wal
 
     def replay(self, folder: Path, source: Path) -> None:
-        """Replay all logs into SST files in `folder`; `source` is the store's
-        path, for messages.
+        """Replay the store's logs into SST files in the snapshot directory `folder`.
+
+        `source` is the store's path, which is shown in messages.
         """
         flush_logs(folder, source, self._is_cancelled)
 
@@ -272,8 +278,9 @@ class Source:
         return self._has_regions
 
     def region_records(self) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the Region records in the raft CF; raise SourceError if
-        that CF is missing.
+        """Iterate over the Region records in the raft CF.
+
+        Raise SourceError if the store has no raft CF.
         """
         return self.raft_records(REGION_STATE_PREFIX, REGION_STATE_END)
 

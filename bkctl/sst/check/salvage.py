@@ -81,8 +81,9 @@ def find_damage(reader: SstSource, name: str, smallest_key: bytes) -> CorruptBlo
 
 
 def _lost_in(sst: SstReader, group: list[IndexEntry], before: bytes) -> Iterator[LostBlock]:
-    """Yield the unreadable blocks in `group`; `before` is a lower bound for the
-    first one's keys.
+    """Try to read the data blocks of the index entries in `group`, and yield those that fail.
+
+    `before` is a lower bound for the keys of the first block.
     """
     first = 0
     try:
@@ -110,8 +111,9 @@ class Patch:
         self._footer = SstReader(reader, name, ingested=True).footer
 
     def filler(self, lost: LostBlock) -> bytes:
-        """Return a placeholder for a lost block, with trailer; raise
-        CorruptionError if none fits.
+        """Return a valid placeholder block, including its trailer, to replace a corrupt data block.
+
+        Raise CorruptionError if no placeholder fits the block's size and key range.
         """
         # Its single key must sort after the previous block and not after this block's separator.
         key, handle = lost.lower + b"\0", lost.handle
@@ -124,9 +126,10 @@ class Patch:
         return self._with_trailer(content, handle)
 
     def pieces(self, damage: CorruptBlocks) -> Iterator[bytes]:
-        """Yield the entire file in chunks, with the corrupt blocks replaced and not read.
+        """Yield the bytes of the repaired SST file, with placeholders for the blocks in `damage`.
 
-        Raise CorruptionError if other bytes cannot be read or a placeholder does not fit.
+        The corrupt blocks themselves are not read. Raise CorruptionError if other bytes cannot be
+        read or a placeholder does not fit.
         """
         fillers = {block.handle: partial(self.filler, block) for block in damage.blocks}
         fillers |= {handle: partial(self._open_filter, handle) for handle in damage.filters}
@@ -168,8 +171,9 @@ class Patch:
 
 
 def _one_deletion(key: bytes, size: int) -> bytes:
-    """Return an uncompressed block of `size` bytes with one padded deletion, or
-    b"" if none fits.
+    """Build an uncompressed data block of exactly `size` bytes that holds a deletion of `key`.
+
+    Return b"" if `size` is too small.
     """
     head = b"\0" + encode_uvarint(len(key) + TRAILER_SIZE)
     room = size - len(head) - len(key) - TRAILER_SIZE - len(_RESTARTS)

@@ -110,15 +110,18 @@ def _place(handle: BlockHandle, what: str) -> _Place:
 
 
 def _order(entry: IndexEntry) -> _Order:
-    """Return a separator's sort position; a bare user key sorts after all records of that key."""
+    """Return a sort key for the separator of an index entry, comparable with record keys.
+
+    A separator without a sequence number sorts after all records of the same user key.
+    """
     return entry.separator, _MAX_TRAILER if entry.trailer is None else _MAX_TRAILER - entry.trailer
 
 
 class SstCheck:
-    """One validation pass over an SST file, which stops at the first problem if `damages` raises.
+    """Validates one SST file and reports each problem to the list `damages`.
 
-    `gaps` lists the offset and a description of each byte range that belongs to no block. RocksDB
-    ignores such gaps.
+    If `damages` is a FirstDamage, the first problem raises CorruptionError. `gaps` collects the
+    offset and a description of each byte range that belongs to no block. RocksDB ignores such gaps.
     """
 
     def __init__(
@@ -130,8 +133,9 @@ class SstCheck:
         on_entries: EntriesCallback | None = None,
         damaged_filters: list[BlockHandle] | None = None,
     ) -> None:
-        """Prepare the check; `on_entries` receives the records of each valid
-        block, in key order.
+        """Prepare to validate the SST file `sst`.
+
+        `on_entries` is called with the records of each valid data block, in key order.
         """
         self._sst, self._damages, self._advance = sst, damages, advance
         self._on_entries, self._damaged_filters = on_entries, damaged_filters
@@ -142,7 +146,9 @@ class SstCheck:
         self._blocks = self._records = self._key_bytes = self._value_bytes = 0
 
     def check(self) -> None:
-        """Check all blocks, and compare the totals with the file's properties."""
+        """Validate all blocks, and compare the record counts and sizes with the
+        table properties.
+        """
         with self._damages.noting(self._sst.footer.metaindex.offset):
             self._sst.check_values_only()
         group: list[IndexEntry] = []
@@ -179,19 +185,31 @@ class SstCheck:
                 with damages.noting(at):
                     for entry in sst.partition_entries(top.handle, shape):
                         if (order := _order(entry)) < before:
-                            damages.add(at, "the SST index's separators do not ascend")
+                            damages.add(
+                                at,
+                                "the file is corrupt: the SST index's separators do not ascend",
+                            )
                         if shape.type == TWO_LEVEL and order > _order(top):
-                            damages.add(at, "the SST index's two levels contradict each other")
+                            damages.add(
+                                at,
+                                (
+                                    "the file is corrupt: the SST index's two levels contradict "
+                                    "each other"
+                                ),
+                            )
                         if entry.handle.offset < self._data_end:
-                            raise CorruptionError("the SST index points to the same blocks twice")
+                            raise CorruptionError(
+                                "the file is corrupt: the SST index points to the same blocks twice"
+                            )
                         if entry.handle.end > end_of_data:
                             raise CorruptionError(
-                                "the SST index points outside the file's data blocks"
+                                "the file is corrupt: the SST index points outside the file's "
+                                "data blocks"
                             )
                         if entry.handle.offset > self._data_end:
                             what = (
-                                f"the index skips from offset {self._data_end} to "
-                                f"{entry.handle.offset}"
+                                "the SST file has unused bytes: the index skips from offset "
+                                f"{self._data_end} to {entry.handle.offset}"
                             )
                             self.gaps.append((self._data_end, what))
                         before, self._data_end = order, entry.handle.end
@@ -208,34 +226,37 @@ class SstCheck:
             with self._damages.noting(self._sst.footer.offset):
                 if noted not in (0, version):
                     raise CorruptionError(
-                        f"the footer says format version {version}, but the table properties say "
-                        f"{noted}"
+                        f"the SST file is corrupt: the footer says format version {version}, but "
+                        f"the table properties say {noted}"
                     )
                 if shape.delta_values and version < _DELTA_FORMAT:
                     raise CorruptionError(
-                        f"the index has delta-encoded values, which SST format version {version} "
-                        "does not allow"
+                        "the SST file is corrupt: the index has delta-encoded values, which SST "
+                        f"format version {version} does not allow"
                     )
                 if shape.user_keys and version < USER_KEY_FORMAT:
                     raise CorruptionError(
-                        "the index has user keys as separators, which SST format version "
-                        f"{version} does not allow"
+                        "the SST file is corrupt: the index has user keys as separators, which "
+                        f"SST format version {version} does not allow"
                     )
                 if properties.num_entries and not properties.raw_key_size:
                     raise CorruptionError(
-                        "the table properties report records but a total key size of 0"
+                        "the SST file is corrupt: the table properties report records but a "
+                        "total key size of 0"
                     )
             return shape
         return IndexShape(BINARY_SEARCH, version >= USER_KEY_FORMAT, version >= _DELTA_FORMAT)
 
     def _check_gap(self, start: int, end: int) -> None:
         if start < end:
-            self.gaps.append((start, f"{end - start} bytes of the SST file belong to no block"))
+            what = f"{end - start} bytes of the SST file belong to no block; it may be corrupt"
+            self.gaps.append((start, what))
 
     def _check_places(self, shape: IndexShape) -> int:
-        """Check the metadata blocks and that none overlap; return the offset of the first one.
+        """Validate the SST file's metadata blocks and check that they do not overlap.
 
-        The contents of the index are not checked here.
+        Return the offset of the first metadata block, where the data blocks must end. The contents
+        of the index are not checked here.
         """
         sst, footer = self._sst, self._sst.footer
         # A set, because format 6 refers to the index block twice.
@@ -246,7 +267,10 @@ class SstCheck:
         with self._damages.noting(footer.metaindex.offset):
             for meta_name, handle in sst.meta_blocks.items():
                 if meta_name not in _OTHERS and not meta_name.startswith(_FILTERS):
-                    what = f"the metaindex names a block {meta_name[:80]!a} of an unknown type"
+                    what = (
+                        "the SST file is corrupt or unsupported: the metaindex names a block "
+                        f"{meta_name[:80]!a} of an unknown type"
+                    )
                     self._damages.add(footer.metaindex.offset, what)
                 places.add(_place(handle, meta_name))
                 with self._damages.noting(handle.offset):
@@ -261,7 +285,10 @@ class SstCheck:
         for before, after in pairwise(ordered):
             self._check_gap(before.end, after.start)
             if after.start < before.end:
-                what = f"the blocks {before.what[:40]} and {after.what[:40]} overlap"
+                what = (
+                    f"the SST file is corrupt: the blocks {before.what[:40]} and "
+                    f"{after.what[:40]} overlap"
+                )
                 self._damages.add(after.start, what)
         return ordered[0].start
 
@@ -287,10 +314,10 @@ class SstCheck:
             entries = entries[count:]
 
     def _check_columns(self, entries: Sequence[IndexEntry]) -> int:
-        """Check a batch of leading blocks of `entries`, and return how many were checked.
+        """Validate about 1 MiB of data blocks from the start of `entries` in one vectorized pass.
 
-        Return 0 for corrupt or unusual data (such as keys of many KiB), so that the caller checks
-        block by block and can locate the problem.
+        Return the number of blocks validated. Return 0 for corrupt or unusual data (such as keys of
+        many KiB), so that the caller checks block by block and can locate the problem.
         """
         try:
             blocks = self._sst.read_blocks([entry.handle for entry in entries], _PLAIN_BYTES)
@@ -321,11 +348,16 @@ class SstCheck:
             trailers: list[int] = []
             keys, values = self._sst.read_entries(entry.handle, trailers)
             if not keys:
-                raise CorruptionError("the data block holds no records")
+                raise CorruptionError("the SST file is corrupt: the data block holds no records")
             if strange := {trailer & 0xFF for trailer in trailers} - {KIND_VALUE}:
-                raise CorruptionError(f"a record is {kind_name(min(strange))}, not a value")
+                raise CorruptionError(
+                    "the SST file is not a valid backup file: a record is "
+                    f"{kind_name(min(strange))}, not a value"
+                )
             if not all(map(lt, keys, keys[1:])):
-                raise CorruptionError("the data block's keys do not ascend")
+                raise CorruptionError(
+                    "the SST file is corrupt: the data block's keys do not ascend"
+                )
             self._count(len(keys), sum(map(len, keys)), sum(map(len, values)))
             first, last = _MAX_TRAILER - trailers[0], _MAX_TRAILER - trailers[-1]
             self._check_order(entry, (keys[0], first), (keys[-1], last))
@@ -344,14 +376,24 @@ class SstCheck:
         last_key, self._last_key = self._last_key, last[0]
         at = entry.handle.offset
         if last_key is not None and first[0] <= last_key:
-            self._damages.add(at, "keys do not ascend from one data block to the next")
+            self._damages.add(
+                at, "the SST file is corrupt: keys do not ascend from one data block to the next"
+            )
         if last > self._separator or first <= before:
             self._damages.add(
-                at, "the data block's keys are outside the range that the index gives for it"
+                at,
+                (
+                    "the SST file is corrupt: the data block's keys are outside the range "
+                    "that the index gives for it"
+                ),
             )
         if entry.first_key not in (None, first[0]):
             self._damages.add(
-                at, "the data block's first key differs from the first key in the index"
+                at,
+                (
+                    "the SST file is corrupt: the data block's first key differs from the "
+                    "first key in the index"
+                ),
             )
 
     def _check_sums(self) -> None:
@@ -365,7 +407,8 @@ class SstCheck:
         ):
             if noted != found:
                 what = (
-                    f"the property {name} is {noted}, but the actual value in the file is {found}"
+                    f"the SST file is corrupt: the property {name} is {noted}, but the actual "
+                    f"value in the file is {found}"
                 )
                 self._damages.add(self._sst.footer.offset, what)
 

@@ -47,7 +47,10 @@ def verify_sst(
         if sst.properties.index.user_keys != (version >= USER_KEY_FORMAT):
             damages.add(
                 footer.offset,
-                f"the footer says format version {version}, but the index has another format",
+                (
+                    f"the SST file is corrupt: the footer says format version {version}, but the "
+                    "index has another format"
+                ),
             )
         for offset, what in check.gaps:
             damages.add(offset, what)

@@ -50,7 +50,9 @@ def entries_end(block: bytes) -> int:
     """Validate a block's restart array and return the offset at which its entries end."""
     size = len(block)
     if size < 8:
-        raise CorruptionError(f"a block of {size} bytes is too short to be a valid SST block")
+        raise CorruptionError(
+            f"the file is corrupt: a block of {size} bytes is too short to be a valid SST block"
+        )
     end = size - 4
     count = int.from_bytes(block[end:], "little")
     if count & _HASH_INDEX_BIT and size <= _MAX_HASH_INDEXED:
@@ -58,7 +60,9 @@ def entries_end(block: bytes) -> int:
         end -= 2 + int.from_bytes(block[end - 2 : end], "little")
     end -= 4 * count
     if end < 0 or count == 0:
-        raise CorruptionError(f"{count} restart points do not fit in a block of {size} bytes")
+        raise CorruptionError(
+            f"the SST file is corrupt: {count} restart points do not fit in a block of {size} bytes"
+        )
     _check_restarts(block, end, count)
     return end
 
@@ -67,7 +71,9 @@ def _check_restarts(block: bytes, end: int, count: int) -> None:
     """Check that restart points ascend from 0 and point to entries with no shared key prefix."""
     if end == 0:
         if count != 1 or block[0:4] != bytes(4):
-            raise CorruptionError("a block without entries has restart points")
+            raise CorruptionError(
+                "the SST file is corrupt: a block without entries has restart points"
+            )
         return
     last = -1
     # Process in chunks, because a large block may consist entirely of restart points.
@@ -81,7 +87,9 @@ def _check_restarts(block: bytes, end: int, count: int) -> None:
             or not all(map(lt, restarts, restarts[1:]))
             or any(map(block.__getitem__, restarts))
         ):
-            raise CorruptionError("the block's restart points do not match its entries")
+            raise CorruptionError(
+                "the SST file is corrupt: the block's restart points do not match its entries"
+            )
         last = restarts[-1]
 
 
@@ -98,14 +106,20 @@ def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
         value_start = pos + unshared
         value_end = value_start + value_size
         if value_end > end or shared > len(name):
-            raise CorruptionError("a metadata entry's lengths run past its block")
+            raise CorruptionError(
+                "the SST file is corrupt: a metadata entry's lengths run past its block"
+            )
         before, name = name, name[:shared] + block[pos:value_start]
         if entries and name <= before:
-            raise CorruptionError(f"the metadata entry name {name!r:.80} is out of order")
+            raise CorruptionError(
+                f"the SST file is corrupt: the metadata entry name {name!r:.80} is out of order"
+            )
         unfolded += shared
         entries += 1
         if unfolded > MAX_SHARED_BYTES or entries > MAX_BLOCK_ENTRIES:
-            raise CorruptionError("the metadata block has too many or too long entry names")
+            raise CorruptionError(
+                "the SST file is corrupt: the metadata block has too many or too long entry names"
+            )
         yield name, value_start, value_end
         pos = value_end
 
@@ -149,7 +163,7 @@ def data_entries(
         tail_end = pos + unshared
         value_end = tail_end + value_size
         if value_end > end or shared_left < 0:
-            raise CorruptionError("an entry's lengths run past its block")
+            raise CorruptionError("the SST file is corrupt: an entry's lengths run past its block")
         if unshared >= 8 and shared <= len(key):
             key = key[:shared] + block[pos : tail_end - 8]
             trailer = block[tail_end - 8 : tail_end]
@@ -162,7 +176,8 @@ def data_entries(
         pos = value_end
     if pos < end:
         raise CorruptionError(
-            f"the data block has more than {MAX_BLOCK_ENTRIES} records, the supported maximum"
+            f"cannot read the SST file: the data block has more than {MAX_BLOCK_ENTRIES} records, "
+            "the supported maximum"
         )
     return keys, values
 
@@ -179,12 +194,19 @@ def _entry_header(block: bytes, pos: int) -> tuple[int, int, int, int]:
 
 
 def _unusual_key(before: bytes, shared: int, tail: bytes) -> tuple[bytes, bytes]:
-    """Return (user key, trailer) of an entry whose shared prefix extends into the trailer."""
+    """Rebuild a prefix-compressed key and split it into its user key and its 8-byte trailer.
+
+    This is the slow path for a key that shares part of its trailer with the previous key `before`.
+    """
     if shared > len(before):
-        raise CorruptionError("a block entry shares more bytes than the previous key has")
+        raise CorruptionError(
+            "the SST file is corrupt: a block entry shares more bytes than the previous key has"
+        )
     internal_key = before[:shared] + tail
     if len(internal_key) < TRAILER_SIZE:
-        raise CorruptionError("a record's key is too short for its sequence number")
+        raise CorruptionError(
+            "the SST file is corrupt: a record's key is too short for its sequence number"
+        )
     return internal_key[:-TRAILER_SIZE], internal_key[-TRAILER_SIZE:]
 
 
@@ -192,7 +214,10 @@ def _take_trailer(trailer: bytes, trailers: list[int] | None) -> None:
     if trailers is not None:
         trailers.append(int.from_bytes(trailer, "little"))
     elif trailer[0] != KIND_VALUE:
-        raise CorruptionError(f"a record is {kind_name(trailer[0])}, not a value")
+        raise CorruptionError(
+            f"the SST file is not a valid backup file: a record is {kind_name(trailer[0])}, "
+            "not a value"
+        )
 
 
 def kind_name(kind: int) -> str:

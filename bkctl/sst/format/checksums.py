@@ -35,7 +35,10 @@ class ChecksumType(IntEnum):
 
 
 def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) -> int:
-    """Return the 32-bit checksum of `content` (payload and type byte), without any modifier."""
+    """Compute the 32-bit checksum of an SST block, given its payload and compression type byte.
+
+    The offset-dependent value that format 6 adds (`context_modifier`) is not included.
+    """
     if checksum_type is ChecksumType.CRC32C:
         return masked_crc32c(content)
     if checksum_type is ChecksumType.XXH3:
@@ -51,7 +54,10 @@ def stored_checksum(checksum_type: ChecksumType, content: bytes | memoryview) ->
 
 
 def context_modifier(base: int, offset: int) -> int:
-    """Return the number that format 6 adds to the checksum at `offset`; 0 if `base` is 0."""
+    """Return the value that SST format 6 adds to the checksum of the block at `offset`.
+
+    `base` is the per-file number in the footer. It is 0 in older formats, and so is the result.
+    """
     if base == 0:
         return 0
     return base ^ (((offset & _U32) + (offset >> 32)) & _U32)

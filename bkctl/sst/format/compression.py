@@ -101,32 +101,42 @@ class Decompressor:
             return bytes(payload)
         name = _NAMES.get(codec)
         if name is None:
-            raise CorruptionError(f"unknown compression type {codec:#04x}")
+            raise CorruptionError(
+                f"the file is corrupt or unsupported: unknown compression type {codec:#04x}"
+            )
         if codec == XPRESS:
             raise CorruptionError(
-                "the block is compressed with xpress, which only Windows can read"
+                "cannot read the file: the block is compressed with xpress, which only Windows "
+                "can read"
             )
         try:
             size, body = self._declared(codec, payload)
             if size is not None and size > limit:
                 raise CorruptionError(
-                    f"the {name} block declares {size} bytes, over the limit of {limit}"
+                    f"the file is corrupt or unsupported: the {name} block declares {size} bytes, "
+                    f"over the limit of {limit}"
                 )
             plain = self._run(codec, body, limit if size is None else size)
         except _FAILURES as e:
             if shortage_from_error(e):
                 raise MemoryError from None  # the block itself may be valid
-            raise CorruptionError(f"{name} cannot decompress the block: {_one_line(e)}") from None
+            raise CorruptionError(
+                f"the file is corrupt: {name} cannot decompress the block: {_one_line(e)}"
+            ) from None
         if size is not None and len(plain) != size:
             raise CorruptionError(
-                f"the {name} block declares {size} bytes and holds {len(plain)} after decompression"
+                f"the file is corrupt: the {name} block declares {size} bytes and holds "
+                f"{len(plain)} after decompression"
             )
         return plain
 
     def bodies(
         self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
     ) -> tuple[list[Body], list[int]]:
-        """Return the streams to pass to `put` and their uncompressed sizes, up to `plain_bytes`.
+        """Prepare stored SST blocks for decompression by `put`.
+
+        Return each block's compressed stream and its uncompressed size, as two lists. Stop once the
+        sizes total `plain_bytes`. `limit` is the maximum size of one block.
 
         Nearly all blocks use lz4 or zstd and have 128 bytes to 2 MiB. Other blocks are decompressed
         immediately, and only they can raise CorruptionError here.
@@ -175,8 +185,9 @@ class Decompressor:
     def _declared(
         self, codec: int, payload: bytes | memoryview
     ) -> tuple[int | None, bytes | memoryview]:
-        """Split a payload into its declared uncompressed size (or None) and the
-        compressed stream.
+        """Split a block's payload into its declared uncompressed size and its compressed stream.
+
+        The size is None if the format does not record it.
         """
         if codec == SNAPPY:
             return decode_uvarint(bytes(payload[:_MAX_VARINT]), 0)[0], payload
@@ -185,7 +196,9 @@ class Decompressor:
             return size, payload[start:]
         if codec in (LZ4, LZ4HC):
             if len(payload) < _LZ4_OLD_HEADER:
-                raise CorruptionError("the lz4 block is too short for its header")
+                raise CorruptionError(
+                    "the file is corrupt: the lz4 block is too short for its header"
+                )
             return int.from_bytes(payload[:4], "little"), payload[_LZ4_OLD_HEADER:]
         return None, payload
 
@@ -214,19 +227,26 @@ class Decompressor:
         framed = zstandard.frame_content_size(body)
         if framed not in (-1, bound):
             raise CorruptionError(
-                f"the zstd block declares {bound} bytes, but its frame header declares {framed}"
+                f"the file is corrupt: the zstd block declares {bound} bytes, but its frame "
+                f"header declares {framed}"
             )
         return self._zstd.decompress(body, max_output_size=bound, allow_extra_data=False)
 
 
 def _checked_output(plain: bytes, bound: int, ended: bool) -> bytes:
-    """Return `plain` if its stream ended cleanly within `bound` bytes; raise CorruptionError if
-    not.
+    """Check the output `plain` of a decompressor and return it.
+
+    Raise CorruptionError if it is longer than `bound` bytes or the stream has not `ended` cleanly.
     """
     if len(plain) > bound:
-        raise CorruptionError(f"the block decompresses to more than the {bound} bytes allowed")
+        raise CorruptionError(
+            "the file is corrupt or unsupported: the block decompresses to more than the "
+            f"{bound} bytes allowed"
+        )
     if not ended:
-        raise CorruptionError("the block's compressed stream is truncated or has trailing bytes")
+        raise CorruptionError(
+            "the file is corrupt: the block's compressed stream is truncated or has trailing bytes"
+        )
     return plain
 
 

@@ -77,15 +77,17 @@ class Footer(Struct, frozen=True):
         """Return `handle` if its block ends before the footer; otherwise raise CorruptionError."""
         if handle.end > self.offset:
             raise CorruptionError(
-                f"a block of {handle.size} bytes at offset {handle.offset} would run past the "
-                f"file's blocks, which end at offset {self.offset}"
+                f"the SST file is corrupt: a block of {handle.size} bytes at offset "
+                f"{handle.offset} would run past the file's blocks, which end at offset "
+                f"{self.offset}"
             )
         return handle
 
 
 def decode_handle(buf: bytes, pos: int) -> tuple[BlockHandle, int]:
-    """Return the block handle at `pos` and the next position; raise
-    CorruptionError if truncated.
+    """Decode the block handle (offset and size) at `pos`; return it and the position after it.
+
+    Raise CorruptionError if the handle is truncated.
     """
     offset, pos = decode_uvarint(buf, pos)
     size, pos = decode_uvarint(buf, pos)
@@ -124,7 +126,9 @@ def parse_footer(tail: bytes, file_size: int) -> Footer:
     if magic != _MAGIC:
         raise CorruptionError("not an SST file: it does not end in RocksDB's magic number")
     if len(tail) < FOOTER_SIZE:
-        raise CorruptionError(f"{file_size} bytes are too few for an SST file")
+        raise CorruptionError(
+            f"the file is truncated: {file_size} bytes are too few for an SST file"
+        )
     raw = tail[-FOOTER_SIZE:]
     version = int.from_bytes(raw[-12:-8], "little")
     if not 1 <= version <= MAX_FORMAT_VERSION:
@@ -150,9 +154,11 @@ def _with_handles(offset: int, version: int, checksum_type: ChecksumType, handle
     flaws = []
     numbers = (metaindex.offset, metaindex.size, index.offset, index.size)
     if b"".join(map(encode_uvarint, numbers)) != handles[:pos]:
-        flaws.append("the footer's block handles are not in their shortest form")
+        flaws.append(
+            "the SST file may be corrupt: the footer's block handles are not in their shortest form"
+        )
     if any(handles[pos:]):
-        flaws.append("the footer's padding is not zero")
+        flaws.append("the SST file may be corrupt: the footer's padding is not zero")
     footer = Footer(offset, version, checksum_type, metaindex, index, flaws=tuple(flaws))
     footer.check_handle(metaindex)
     footer.check_handle(index)
@@ -161,23 +167,32 @@ def _with_handles(offset: int, version: int, checksum_type: ChecksumType, handle
 
 def _with_context(raw: bytes, offset: int, version: int, checksum_type: ChecksumType) -> Footer:
     if raw[1:5] != _EXTENDED_MAGIC:
-        raise CorruptionError("the SST footer's extended magic number is wrong")
+        raise CorruptionError(
+            "the file is corrupt: the SST footer's extended magic number is wrong"
+        )
     stored = int.from_bytes(raw[5:9], "little")
     base = int.from_bytes(raw[9:13], "little")
     if base == 0:
         raise CorruptionError(
-            "the SST footer's base context checksum is 0, which RocksDB never writes"
+            "the file is corrupt: the SST footer's base context checksum is 0, which RocksDB "
+            "never writes"
         )
     computed = stored_checksum(checksum_type, raw[:5] + bytes(4) + raw[9:])
     computed = (computed + context_modifier(base, offset)) & 0xFFFFFFFF
     if computed != stored:
         raise CorruptionError(
-            f"the footer's checksum is {stored:08x}, but the checksum of its content is "
-            f"{computed:08x}"
+            f"the SST file is corrupt: the footer's checksum is {stored:08x}, but the checksum of "
+            f"its content is {computed:08x}"
         )
     size = int.from_bytes(raw[13:17], "little")
     start = offset - BLOCK_TRAILER_SIZE - size
     if start < 0:
-        raise CorruptionError(f"a metaindex of {size} bytes does not fit in the file")
-    flaws = ("the footer's padding is not zero",) if any(raw[17:41]) else ()
+        raise CorruptionError(
+            f"the SST file is corrupt: a metaindex of {size} bytes does not fit in the file"
+        )
+    flaws = (
+        ("the SST file may be corrupt: the footer's padding is not zero",)
+        if any(raw[17:41])
+        else ()
+    )
     return Footer(offset, version, checksum_type, BlockHandle(start, size), None, base, flaws)

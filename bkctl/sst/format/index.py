@@ -36,7 +36,11 @@ _MAX_SHARED_BYTES = 1 << 30
 
 
 class IndexShape(Struct, frozen=True):
-    """The encoding of an index: its type, and whether it has user keys and delta-encoded values."""
+    """Describes how the index of an SST file is encoded.
+
+    `type` is RocksDB's index type. `user_keys` is true if the index keys have no sequence numbers.
+    `delta_values` is true if the block locations are delta-encoded.
+    """
 
     type: int
     user_keys: bool
@@ -78,7 +82,9 @@ def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iter
         value_start = pos + unshared
         unfolded += shared
         if value_start > end or shared > len(key) or unfolded > _MAX_SHARED_BYTES:
-            raise CorruptionError("an index entry's lengths run past its block")
+            raise CorruptionError(
+                "the SST file is corrupt: an index entry's lengths run past its block"
+            )
         key = key[:shared] + block[pos:value_start]
         if shape.delta_values and shared:
             growth, pos = decode_zigzag(block, value_start)
@@ -89,10 +95,13 @@ def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iter
         if with_first_key:
             first_key, pos = _first_key(block, pos, end)
         if pos > end or (value_end is not None and pos != value_end):
-            raise CorruptionError("an index entry's value has the wrong length")
+            raise CorruptionError(
+                "the SST file is corrupt: an index entry's value has the wrong length"
+            )
         if handle.size < 0 or handle.offset < lowest:
             raise CorruptionError(
-                "an index entry points to a block before the previous entry's block"
+                "the SST file is corrupt: an index entry points to a block before the previous "
+                "entry's block"
             )
         lowest = handle.end
         if shape.user_keys:
@@ -105,11 +114,15 @@ def index_entries(block: bytes, shape: IndexShape, *, top: bool = False) -> Iter
 def _first_key(block: bytes, pos: int, end: int) -> tuple[bytes, int]:
     size, pos = decode_uvarint(block, pos)
     if pos + size > end:
-        raise CorruptionError("an index entry's first key runs past its block")
+        raise CorruptionError(
+            "the SST file is corrupt: an index entry's first key runs past its block"
+        )
     return _user_key(block[pos : pos + size]), pos + size
 
 
 def _user_key(internal_key: bytes) -> bytes:
     if len(internal_key) < TRAILER_SIZE:
-        raise CorruptionError("a key in the index is too short for its sequence number")
+        raise CorruptionError(
+            "the SST file is corrupt: a key in the index is too short for its sequence number"
+        )
     return internal_key[:-TRAILER_SIZE]

@@ -126,14 +126,18 @@ def _number(user: Mapping[str, bytes], name: str) -> int:
     except CorruptionError:
         end = -1
     if end != len(value):
-        raise CorruptionError(f"the property {name} is not a number: {value.hex():.40}")
+        raise CorruptionError(
+            f"the SST file is corrupt: the property {name} is not a number: {value.hex():.40}"
+        )
     return number
 
 
 def _fixed(user: Mapping[str, bytes], name: str, size: int) -> int:
     value = user.get(name, bytes(size))
     if len(value) != size:
-        raise CorruptionError(f"the property {name} has {len(value)} bytes instead of {size}")
+        raise CorruptionError(
+            f"the SST file is corrupt: the property {name} has {len(value)} bytes instead of {size}"
+        )
     return int.from_bytes(value, "little")
 
 

@@ -55,7 +55,10 @@ class Columns(Struct):
 
 
 class TooManyError(Exception):
-    """Raised if blocks exceed the record limit of a batch; `share` is the fraction that fits."""
+    """Raised if data blocks hold too many records to be decoded in one batch.
+
+    `share` is the fraction of the records that would fit.
+    """
 
     def __init__(self, share: float) -> None:
         super().__init__(share)
@@ -82,8 +85,8 @@ def decode_blocks(
         raise TooManyError(_MAX_UNFOLDED / unfolded)
     if width > MAX_KEY_SIZE or unfolded > _MAX_UNFOLDED:
         raise CorruptionError(
-            f"cannot decode the data blocks as a batch: keys of {width} bytes are too long, "
-            "or there are too many of them"
+            f"the SST file is corrupt or has unusual keys: keys of {width} bytes are too long, or "
+            "there are too many of them to decode together"
         )
     chosen = None if wanted is None else wanted.choose(data, entries)
     if most is not None:
@@ -118,9 +121,10 @@ def row_counts(columns: Columns, blocks: PlainBlocks) -> I64:
 
 
 def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64, I64] | None:
-    """Decode an index block of only restart points into (stored keys, offsets, sizes).
+    """Decode an SST index block into arrays of keys, block offsets and block sizes.
 
-    Return None for any other block; `index_entries` decodes those and reports corruption.
+    This fast path works only if every entry is a restart point, that is, stores its full key.
+    Return None for any other block, which the caller must decode with `index_entries`.
     """
     plain = PlainBlocks.of([block])
     data = plain.data
@@ -148,15 +152,18 @@ def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64
 def user_keys(internal_keys: ByteStrings) -> ByteStrings:
     """Strip the trailers from internal keys; raise CorruptionError if a key is too short."""
     if (internal_keys.lengths < TRAILER_SIZE).any():
-        raise CorruptionError("a key in the SST file is too short for its sequence number")
+        raise CorruptionError(
+            "the file is corrupt: a key in the SST file is too short for its sequence number"
+        )
     return internal_keys.trimmed(0, TRAILER_SIZE)
 
 
 def _compare(keys: ByteStrings, shared: I64) -> bool:
-    """Set each key's common prefix length with its predecessor; return whether the keys ascend.
+    """Return whether `keys` are strictly ascending, and fill in `keys.common`.
 
-    The keys are one stride apart, each followed by its trailer. `shared` is the prefix length
-    stored in each entry, which may be too small or extend into the trailer.
+    `keys.common` is the length of the prefix that each key shares with the previous key. `shared`
+    is the prefix length stored in each block entry, which may be too small or extend into the
+    trailer. The keys must be evenly spaced in their buffer, each followed by its trailer.
     """
     shorter, common = keys.shorter(), shared
     np.minimum(common[1:], shorter, out=common[1:])

@@ -17,9 +17,10 @@ from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 
 
 class PackedBlocks(Struct, frozen=True):
-    """Compressed data blocks of the file `name`, one for each of the leading `handles`.
+    """Data blocks of the SST file `name` that are read and verified but not yet decompressed.
 
-    `bodies` and `sizes` are the results of `Decompressor.bodies`.
+    Block `i` is located at `handles[i]`; any further handles were not read. `bodies` holds the
+    compressed streams, and `sizes` holds their uncompressed sizes.
     """
 
     name: str

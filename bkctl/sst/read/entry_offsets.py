@@ -33,10 +33,11 @@ Numbers = npt.NDArray[np.signedinteger[Any]]
 
 
 class Entries(Struct):
-    """Entry headers as matrices, in which row `i` holds the `i`-th entry of each run.
+    """The decoded entry headers of many SST data blocks, stored as matrices.
 
-    A key takes its first `shared` bytes from the previous key. Its other bytes are located as if
-    the entire key started at offset `keys`, and the value follows them.
+    Each column is one restart interval, and row `i` holds the `i`-th entry of every interval. A key
+    takes its first `shared` bytes from the previous key. `keys` is the buffer offset at which the
+    key would start if it were stored in full. The value follows the key.
     """
 
     is_there: Mask
@@ -55,13 +56,16 @@ class Entries(Struct):
 
 
 def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
-    """Return the start and end offsets of each run of entries, from the blocks' restart arrays."""
+    """Return the start and end offsets of every restart interval in the data blocks.
+
+    A restart interval is the sequence of entries from one restart point to the next.
+    """
     data, sizes = blocks.data, np.array(blocks.sizes, np.int64)
     u32 = np.ndarray((len(data) - 3,), "<u4", data, 0, (1,))
     ends = blocks.start + np.cumsum(sizes)
     starts = ends - sizes
     if (sizes < 8).any():
-        raise CorruptionError("a data block is too short to be valid")
+        raise CorruptionError("the SST file is corrupt: a data block is too short to be valid")
     counts = u32[ends - 4].astype(np.int64)
     entries_end = ends - 4
     hashed = (counts >= _HASH_INDEX_BIT) & (sizes <= _MAX_HASH_INDEXED)
@@ -71,7 +75,7 @@ def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
         entries_end[hashed] = at - 2 - (u32[at - 2] & 0xFFFF)
     restarts = entries_end - 4 * counts
     if (counts == 0).any() or (restarts <= starts).any():
-        raise CorruptionError("a block's restart points do not fit in it")
+        raise CorruptionError("the SST file is corrupt: a block's restart points do not fit in it")
     block_of_run = np.repeat(np.arange(len(sizes)), counts)
     first_runs = np.cumsum(counts) - counts
     number_in_block = np.arange(len(block_of_run)) - first_runs[block_of_run]
@@ -80,27 +84,35 @@ def find_runs(blocks: PlainBlocks) -> tuple[I64, I64]:
     run_stops[:-1] = run_starts[1:]
     run_stops[first_runs + counts - 1] = restarts
     if (run_starts[first_runs] != starts).any() or (run_starts >= run_stops).any():
-        raise CorruptionError("a block's restart points do not match its entries")
+        raise CorruptionError(
+            "the SST file is corrupt: a block's restart points do not match its entries"
+        )
     return run_starts, run_stops
 
 
 def find_entries(data: U8, starts: I64, stops: I64) -> Entries:
-    """Parse and validate all entry headers in the runs; raise CorruptionError for bad lengths."""
+    """Parse the entry headers in the restart intervals that span `starts` to `stops` in `data`.
+
+    Raise CorruptionError if a key or value length is invalid.
+    """
     entries = _short_entries(data, starts, stops) or _any_entries(data, starts, stops)
     shared, key_lengths = entries.shared, entries.key_lengths
     too_short = (key_lengths < TRAILER_SIZE) & entries.is_there
     if too_short.any() or shared[0].any() or (shared[1:] > key_lengths[:-1]).any():
         raise CorruptionError(
-            "a block entry's lengths are inconsistent with its key or the previous key"
+            "the SST file is corrupt: a block entry's lengths are inconsistent with its key or "
+            "the previous key"
         )
     return entries
 
 
 def _short_entries(data: U8, starts: I64, stops: I64) -> Entries | None:
-    """Parse the entries if all have short keys and values under 16 KiB; otherwise return None.
+    """Parse the entry headers of all restart intervals, assuming at most four bytes per header.
 
-    A finished run stays at its end until all runs are finished. The bytes read there are harmless,
-    and are masked out once at the end.
+    This fast path requires short keys and values under 16 KiB. Return None if it does not apply.
+
+    An interval that has no more entries stays at its end offset until all are finished. The bytes
+    read there are masked out afterwards.
     """
     # NumPy gathers four single bytes faster than one unaligned integer.
     second, third, fourth = data[1:], data[2:], data[3:]
@@ -163,8 +175,8 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
             raise CorruptionError(_TOO_LONG)
         if (len(steps) + 1) * len(starts) > _most_cells(data):
             raise CorruptionError(
-                "cannot decode the data blocks as a batch: their restart intervals differ "
-                "too much in length"
+                "the SST file is corrupt or has an unusual block layout: the restart intervals "
+                "of its data blocks differ too much in length to decode them together"
             )
         shared, tails = varints(data, position)
         unshared, tails = varints(data, tails)
@@ -185,12 +197,20 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
     return Entries(is_there, *matrices)
 
 
-_TOO_LONG = f"a data block has more than {_MAX_RUN} entries between restart points"
-_PAST_ITS_BLOCK = "an entry's lengths run past its block, or the next restart point"
+_TOO_LONG = (
+    f"the SST file is corrupt or unsupported: a data block has more than {_MAX_RUN} entries "
+    "between restart points"
+)
+_PAST_ITS_BLOCK = (
+    "the SST file is corrupt: an entry's lengths run past its block, or the next restart point"
+)
 
 
 def _most_cells(data: U8) -> int:
-    """Return the matrix size limit; one long run among many short ones would waste memory."""
+    """Return the maximum number of cells allowed in the matrices of entry headers.
+
+    Without a limit, one long restart interval among many short ones would waste memory.
+    """
     return max(len(data) // 4, _FEW_CELLS)
 
 
@@ -202,7 +222,9 @@ def varints(data: U8, pos: I64, limit: int = _MAX_VARINT) -> tuple[I64, I64]:
     shift = 7
     while len(more):
         if shift >= 7 * limit:
-            raise CorruptionError(f"invalid block entry: a varint of more than {limit} bytes")
+            raise CorruptionError(
+                f"the file is corrupt: invalid block entry: a varint of more than {limit} bytes"
+            )
         byte = data[ends[more]].astype(np.int64)
         numbers[more] |= (byte & 0x7F) << shift
         ends[more] += 1

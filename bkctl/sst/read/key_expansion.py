@@ -30,14 +30,19 @@ _FIRST_BYTES = np.array([(1 << 8 * count) - 1 for count in range(SUFFIX_SIZE + 1
 
 
 class Suffixes(Struct, frozen=True):
-    """A filter for user keys whose last 8 bytes, as a big-endian number, are in `[first, last]`."""
+    """A filter that selects MVCC keys by their timestamp suffix.
+
+    A key matches if its last 8 bytes, read as a big-endian number, are in `[first, last]`.
+    """
 
     first: int
     last: int
 
     def choose(self, data: U8, entries: Entries) -> Mask | None:
-        """Return a mask of the matching entries, or None if filtering is impossible or saves
-        little.
+        """Return a mask of the block entries whose keys match this filter.
+
+        Return None if the keys cannot be filtered before they are expanded, or if so many match
+        that filtering would not save time.
         """
         suffixes = read_suffixes(data, entries)
         if suffixes is None:
@@ -69,9 +74,11 @@ def read_suffixes(data: U8, entries: Entries) -> U64 | None:
 
 
 class SelectedEntries(Struct):
-    """Selected records in order: their expanded, fixed-width keys and their cells in `Entries`.
+    """Entries of SST data blocks whose prefix-compressed keys have been expanded, in key order.
 
-    `shared` is a lower bound for each key's common prefix length with the previous key.
+    `keys` holds the full keys at a fixed width. `cells` holds each entry's flat index in the
+    `Entries` matrices. `shared` is a lower bound for the prefix length that each key shares with
+    the previous key.
     """
 
     keys: U8
@@ -123,7 +130,11 @@ def unfold_chosen(data: U8, entries: Entries, chosen: Mask, width: int) -> Selec
 
 
 def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[int]) -> None:
-    """Copy shared prefixes into `keys` in place, from each group of rows to the next group."""
+    """Complete prefix-compressed keys in place by copying each prefix from the previous key.
+
+    The rows of `keys` are in groups: group `i` starts at row `firsts[i]` and has `sizes[i]` rows.
+    The previous key of a row is at the same position in the previous group.
+    """
     masks = prefix_masks(keys.shape[1])
     for before, first, size in zip(firsts, firsts[1:], sizes[1:], strict=False):
         here = keys[first : first + size]

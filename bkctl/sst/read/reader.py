@@ -78,9 +78,7 @@ class SstReader:
 
     @cached_property
     def meta_blocks(self) -> Mapping[str, BlockHandle]:
-        """The handles of the metadata blocks (properties, filters, etc.) by
-        their metaindex name.
-        """
+        """The location of each metadata block (properties, filters, etc.), by block name."""
         with located(self.name, self.footer.metaindex.offset):
             block = self._plain_meta(self.footer.metaindex)
             return {
@@ -102,12 +100,18 @@ class SstReader:
         return self.footer.index or self._required(INDEX)
 
     def index_partitions(self, shape: IndexShape) -> Iterator[BlockHandle]:
-        """Yield the index blocks that point to data: the only one, or the lower level of two."""
+        """Yield the locations of the index blocks that point directly to data blocks.
+
+        A one-level index has one such block. In a two-level index, they form the lower level.
+        """
         for entry in self.index_tops(shape):
             yield entry.handle
 
     def index_tops(self, shape: IndexShape) -> Iterator[IndexEntry]:
-        """Yield `index_partitions` with their separators, which is empty for a one-level index."""
+        """Yield the location and separator key of each index block that points to data blocks.
+
+        A one-level index has one such block, and its separator is empty.
+        """
         return self._partitions(shape, self.index_handle)
 
     def partition_entries(self, handle: BlockHandle, shape: IndexShape) -> Iterator[IndexEntry]:
@@ -157,18 +161,19 @@ class SstReader:
             return self._plain_data(handle)
 
     def read_blocks(self, handles: Sequence[BlockHandle], plain_bytes: int) -> PlainBlocks:
-        """Read data blocks with `fetch_blocks` and return them decompressed."""
+        """Read, verify and decompress the data blocks at `handles`, up to about `plain_bytes`
+        bytes.
+        """
         return self.fetch_blocks(handles, plain_bytes).plain()
 
     def fetch_blocks(
         self, handles: Sequence[BlockHandle], plain_bytes: int, *, for_reuse: bool = False
     ) -> PackedBlocks:
-        """Read the data blocks at `handles` (in file order) and return them verified but
-        compressed.
+        """Read the data blocks at `handles` and verify their checksums, without decompressing them.
 
-        Nearby reads are combined. Reading stops, after at least one block, once the stored or the
-        uncompressed size reaches `plain_bytes`. With `for_reuse`, blocks are tagged with their
-        codec if another file can include them unchanged.
+        `handles` must be in file order. Nearby reads are combined. Reading stops, after at least
+        one block, once the stored or the uncompressed size reaches `plain_bytes`. With `for_reuse`,
+        blocks are tagged with their codec if another file can include them unchanged.
         """
         stored = self._checked(handles, plain_bytes, self._common_codec if for_reuse else "")
         try:
@@ -181,7 +186,11 @@ class SstReader:
         return PackedBlocks(self.name, handles, stored, self._data_codec, bodies, sizes)
 
     def _checked(self, handles: Sequence[BlockHandle], most: int, codec: str) -> list[StoredBlock]:
-        """Return the leading blocks up to `most` bytes, verified and with CRC-32C trailers."""
+        """Read blocks from the start of `handles`, up to about `most` bytes, and verify their
+        checksums.
+
+        Each returned block has a CRC-32C checksum in its trailer, whichever type the file uses.
+        """
         footer, checked = self.footer, []
         is_plain_crc = footer.checksum_type is ChecksumType.CRC32C and footer.base_context == 0
         for near in _read_together(handles, most):
@@ -219,9 +228,11 @@ class SstReader:
     def read_entries(
         self, handle: BlockHandle, trailers: list[int] | None = None, *, ahead: bool = True
     ) -> tuple[list[bytes], list[bytes]]:
-        """Return the user keys and values of one data block; see `block_entries` for `trailers`.
+        """Read one data block and return its user keys and its values.
 
-        With `ahead`, the following blocks are prefetched.
+        If `trailers` is given, each record's `sequence number << 8 | kind` is appended to it.
+        Without `trailers`, a record that is not a value raises CorruptionError. With `ahead`, the
+        following blocks are prefetched.
         """
         with located(self.name, handle.offset):
             return data_entries(self._plain_data(handle, ahead=ahead), trailers)
@@ -287,7 +298,9 @@ class SstReader:
             for entry in self.partition_entries(partition.handle, shape):
                 if entry.handle.offset < lowest:
                     with located(self.name, partition.handle.offset):
-                        raise CorruptionError("the SST index points to the same blocks twice")
+                        raise CorruptionError(
+                            "the file is corrupt: the SST index points to the same blocks twice"
+                        )
                 lowest = entry.handle.end
                 if start is None or entry.separator >= start:
                     yield entry
@@ -306,7 +319,8 @@ class SstReader:
         if handle is None:
             with located(self.name, self.footer.metaindex.offset):
                 raise CorruptionError(
-                    f"the SST file's metaindex does not name {name}, a required block"
+                    f"the file is corrupt: the SST file's metaindex does not name {name}, a "
+                    "required block"
                 )
         return handle
 
@@ -336,11 +350,15 @@ class SstReader:
         return self._data_codec.decompress(content[-1], content[:-1], MAX_BLOCK_SIZE)
 
     def _plain_meta(self, handle: BlockHandle, *, changed: bool = False) -> bytes:
-        """Return a decompressed metadata block; `changed` allows for a rewritten global seqno."""
+        """Read, verify and decompress a metadata block.
+
+        With `changed`, the checksum may also match after the global sequence number is reset to 0.
+        Ingestion can overwrite that property without updating the checksum.
+        """
         if handle.size > MAX_META_BLOCK_SIZE:
             raise CorruptionError(
-                f"a metadata block of {handle.size} bytes is over the limit of "
-                f"{MAX_META_BLOCK_SIZE} bytes"
+                f"the SST file is corrupt or unsupported: a metadata block of {handle.size} bytes "
+                f"is over the limit of {MAX_META_BLOCK_SIZE} bytes"
             )
         content = self._stored(handle, changed=changed)
         return self._meta_codec.decompress(content[-1], content[:-1], MAX_META_BLOCK_SIZE)
@@ -348,14 +366,13 @@ class SstReader:
     def _stored(
         self, handle: BlockHandle, ahead_to: int = 0, *, changed: bool = False
     ) -> memoryview:
-        """Return a block's stored payload and compression type byte, after
-        verifying its checksum.
-        """
+        """Read a block, verify its checksum, and return its payload and compression type byte."""
         footer = self.footer
         footer.check_handle(handle)
         if handle.size > MAX_BLOCK_SIZE:
             raise CorruptionError(
-                f"a block of {handle.size} bytes is over the limit of {MAX_BLOCK_SIZE} bytes"
+                f"the SST file is corrupt or unsupported: a block of {handle.size} bytes is over "
+                f"the limit of {MAX_BLOCK_SIZE} bytes"
             )
         raw = self._bytes.read(handle.offset, handle.size + BLOCK_TRAILER_SIZE, ahead_to)
         content = memoryview(raw)[:-4]
@@ -366,8 +383,8 @@ class SstReader:
             computed = self._checksum(plain + content[-1:], handle.offset)
         if computed != stored:
             raise CorruptionError(
-                f"the block's checksum is {stored:08x}, but the checksum of its content is "
-                f"{computed:08x}"
+                f"the SST file is corrupt: the block's checksum is {stored:08x}, but the checksum "
+                f"of its content is {computed:08x}"
             )
         return content
 
@@ -378,8 +395,9 @@ class SstReader:
 
 
 def _read_together(handles: Iterable[BlockHandle], most: int) -> Iterator[list[BlockHandle]]:
-    """Yield the leading blocks, up to `most` bytes, in groups that are close
-    enough for one read.
+    """Group block handles so that the blocks of each group can be fetched with one read.
+
+    Stop once the groups cover `most` bytes, and ignore the remaining handles.
     """
     group: list[BlockHandle] = []
     end = limit = 0

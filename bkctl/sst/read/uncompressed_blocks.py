@@ -21,7 +21,10 @@ PADDING = 4096
 
 
 class PlainBlocks(Struct, frozen=True):
-    """Uncompressed blocks in a buffer: the buffer, each block's size, and the first offset."""
+    """Uncompressed SST blocks that are stored one after another in the buffer `data`.
+
+    The first block begins at offset `start`, and `sizes` holds the size of each block.
+    """
 
     data: U8
     sizes: list[int]

@@ -29,20 +29,24 @@ class FileTail(Struct, frozen=True):
 
 
 def is_extensible(sst: SstReader) -> bool:
-    """Return whether the SST format (1 to 5) allows adding properties; bkctl's own files do."""
+    """Return whether table properties can be appended to this SST file.
+
+    That is possible in format versions 1 to 5, which include all files that bkctl writes.
+    """
     return sst.footer.format_version in _EXTENSIBLE
 
 
 def tail_with_properties(sst: SstReader, noted: Mapping[str, bytes]) -> FileTail:
-    """Return a new file ending that adds the properties `noted`; raise
-    CorruptionError if corrupt.
+    """Build the bytes that replace an SST file's footer to add the table properties `noted`.
+
+    Raise CorruptionError if the file is corrupt or its format does not allow this.
     """
     footer = sst.footer
     index = footer.index
     if index is None or not is_extensible(sst):
         raise CorruptionError(
-            f"{sst.name}: cannot add table properties: SST format {footer.format_version} "
-            "cannot be extended"
+            f"{sst.name}: cannot add table properties: SST format {footer.format_version} cannot "
+            "be extended (bkctl can extend only format versions 1 to 5)"
         )
     content = b""
 

@@ -102,9 +102,10 @@ def encode_index(keys: ByteStrings, offsets: I64, sizes: I64) -> bytes:
 
 
 def _put_tails(data: U8, at: I64, tails: ByteStrings, value_lengths: I64) -> None:
-    """Write the unshared key suffixes; call this before writing trailers and values.
+    """Copy the part of each key that is not shared with the previous key into `data` at `at`.
 
-    If the space after each suffix allows it, all are copied at the longest width in one step.
+    For speed, the copy may overwrite the bytes after each key. Call this before writing the
+    trailers and values.
     """
     width = int(tails.lengths.max())
     if width and width <= int((tails.lengths + value_lengths).min()) + TRAILER_SIZE:

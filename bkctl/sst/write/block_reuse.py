@@ -1,6 +1,7 @@
-"""Find the records to be written that form a complete source block, which can be reused as is.
+"""Find compressed blocks of a source SST file that can be copied unchanged to a new file.
 
-Records arrive in batches that are split anywhere, so a block's records may span several batches.
+A block qualifies if all its records are written consecutively. Records arrive in batches that are
+split anywhere, so a block's records may span several batches.
 
     batches  |......|..............|...|..........|
     blocks       |xxxxx|xxxxx|   |xxxxx|     |xxxx     the rest may come with the next batch
@@ -36,10 +37,11 @@ Whole = tuple[int, int, bytes, StoredBlock]
 
 
 def find_reusable_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
-    """Return the complete source blocks compressed with `codec`, and where an incomplete one
-    starts.
+    """Find the source blocks, compressed with `codec`, whose records are all in the given batches.
 
-    If no block may be completed by a later batch, that position is the total number of records.
+    Return those blocks and a record position. The position is where a block starts whose remaining
+    records may arrive in the next batch. If there is no such block, it is the total number of
+    records.
     """
     found: list[Whole] = []
     start, incomplete = 0, None

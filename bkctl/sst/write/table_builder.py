@@ -124,10 +124,10 @@ class TableBuilder:
         return written
 
     def _flush(self, *, is_last: bool = False) -> None:
-        """Encode the pending records into blocks.
+        """Encode the buffered records into data blocks.
 
-        Unless `is_last`, keep the records at the start of a reusable block that is still
-        incomplete.
+        If the last records are the start of a source block that could be copied unchanged, they
+        stay buffered until the rest arrives. With `is_last`, all records are encoded.
         """
         pieces = self._pending
         if not pieces:
@@ -154,8 +154,9 @@ class TableBuilder:
         self._written += written if len(written) <= _FEW_PIECES else [b"".join(written)]
 
     def _encode_new_blocks(self, pieces: Sequence[BlockRows], index: I64) -> Iterator[_Placed]:
-        """Encode the records at the ascending positions `index`, starting a new
-        block at each gap.
+        """Encode and compress the records at the ascending positions `index` into new data blocks.
+
+        A new block starts wherever the positions are not consecutive.
         """
         breaks = None
         if len(index) < sum(map(len, pieces)):
@@ -192,10 +193,12 @@ class TableBuilder:
     def _stored(
         self, buffer: memoryview, bounds: Sequence[int], compression: int
     ) -> list[StoredBlock]:
-        """Return the blocks between `bounds` in stored form, compressed if that saves an eighth.
+        """Compress the blocks in `buffer` in place and add their trailers; return the stored
+        blocks.
 
-        They overwrite the uncompressed blocks in `buffer`, which must start with room for one
-        trailer per block.
+        `bounds` holds the offsets of the block boundaries. A block stays uncompressed unless
+        compression saves an eighth of its size. `buffer` must start with room for one trailer per
+        block.
         """
         stop, stored = 0, []
         for first, block_end in pairwise(bounds):

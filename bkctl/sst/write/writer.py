@@ -68,8 +68,9 @@ class Compression(Struct, frozen=True):
 
     @property
     def reused_codec(self) -> str:
-        """RocksDB's name of the codec whose blocks are copied unchanged, or ""
-        to recompress all.
+        """RocksDB's name of the codec whose source blocks are copied without recompression.
+
+        It is empty if all blocks must be recompressed.
         """
         return "" if self.recompress or self.level is not None else _ROCKSDB_NAMES[self.codec]
 
@@ -95,9 +96,10 @@ class SstWriter:
         *,
         has_free_core: bool = True,
     ) -> None:
-        """Create the file; `grown` is called with each number of bytes written, and may throttle.
+        """Create the SST file at `path`; raise StorageError on failure.
 
-        With a `cipher`, no plaintext is written. Raise StorageError if the file cannot be created.
+        `grown` is called with the byte count after each write, and may block to limit the write
+        rate. If `cipher` is given, the data is encrypted before it is written.
         """
         self.path = path
         self._grown, self._has_free_core = grown, has_free_core
@@ -132,7 +134,11 @@ class SstWriter:
         self.write_columns(ByteStrings.of(keys), ByteStrings.of(values))
 
     def write_columns(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append a record batch like `write`, reusing the source blocks of `values` if possible."""
+        """Append a batch of records to the SST file.
+
+        Compressed source blocks that are attached to `values` are copied unchanged where possible.
+        Raise StorageError on I/O errors, and CorruptionError if the keys do not ascend.
+        """
         try:
             pieces = self._table.add(keys, values)
         except CorruptionError as e:
@@ -142,10 +148,10 @@ class SstWriter:
     def finish(
         self, noted: Mapping[str, bytes] = MappingProxyType({}), *, sync: bool = True
     ) -> FinishedSst:
-        """Complete and close the file, adding the table properties `noted`; raise like `write`.
+        """Complete and close the SST file, adding the table properties `noted`.
 
-        Without `sync`, the file is not flushed to stable storage; the caller must do that if
-        needed.
+        Without `sync`, the file is not flushed to stable storage. Raise StorageError on I/O errors,
+        and CorruptionError if the buffered keys do not ascend.
         """
         try:
             pieces = self._table.finish(noted)

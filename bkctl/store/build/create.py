@@ -66,10 +66,10 @@ class RefusedFile(Struct, frozen=True):
 
 
 class NewStore:
-    """A RocksDB directory under construction; a context manager that closes the database.
+    """A new RocksDB database that is being built by ingesting SST files.
 
-    `families` are created in addition to TiKV's column families. The directory is a usable store
-    only after `finish`.
+    Use it as a context manager, which closes the database. The column families in `families` are
+    created in addition to TiKV's own. The directory is a usable store only after `finish`.
     """
 
     def __init__(self, path: Path, families: Iterable[str] = (), *, levels: int = LEVELS) -> None:
@@ -181,10 +181,11 @@ class NewStore:
 def ingest_named(
     store: NewStore, family: str, named: Sequence[tuple[str, Path]]
 ) -> RefusedFile | None:
-    """Ingest (display name, path) files and return the first that RocksDB rejects, or None.
+    """Ingest SST files into a column family of `store`, and report an invalid file by name.
 
-    Raise CorruptionError if the rejected file cannot be identified, StorageError for other
-    failures.
+    `named` holds the display name and the path of each file. Return the first file that RocksDB
+    rejects, or None if all were ingested. Raise CorruptionError if the rejected file cannot be
+    identified, and StorageError for other failures.
     """
     try:
         store.ingest(family, [path for _, path in named])

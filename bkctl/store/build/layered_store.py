@@ -28,9 +28,10 @@ _FILE = re.compile(r"(?:\S*/)?(\d{6,}\.sst)")
 
 
 class LayerFile(Struct, frozen=True):
-    """A complete SST file of column family `family` whose keys are all in `[lower, upper)`.
+    """An SST file to be ingested into a temporary store by `build_layers`.
 
-    `path` is moved into the store. Messages show `shown_name` instead of the file's new name.
+    The file belongs to column family `family`, and all its keys are in `[lower, upper)`. The file
+    at `path` is moved into the store and renamed, so messages call it `shown_name`.
     """
 
     shown_name: str
@@ -41,7 +42,10 @@ class LayerFile(Struct, frozen=True):
 
 
 class LayeredStore(Struct, frozen=True):
-    """The information needed to open a store built by `build_layers`, in any process."""
+    """A temporary RocksDB store that presents several layers of SST files as one database.
+
+    `build_layers` creates it. This object holds only what a process needs to open the store.
+    """
 
     db_dir: Path
     layers: int
@@ -79,7 +83,10 @@ def build_layers(db_dir: Path, layers: Sequence[Sequence[LayerFile]]) -> Layered
 
 
 class _LayeredDatabase(Database):
-    """A reader of a layered store that divides its readahead budget among the layers."""
+    """A reader for a temporary store with one RocksDB level per layer of SST files.
+
+    The readahead memory is divided among the layers. Errors show the files' original names.
+    """
 
     def __init__(self, store: LayeredStore) -> None:
         self._shown_names = dict(store.shown_names)

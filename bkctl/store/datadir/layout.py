@@ -36,11 +36,12 @@ _MAX_OPTIONS = 16 << 20
 
 
 class StoreLayout(Struct, frozen=True):
-    """A store's directories: `db_dir` contains CURRENT, `wal_dir` the write-ahead logs (WAL).
+    """The locations of a store's RocksDB files and write-ahead log (WAL).
 
-    `configured_wal_dir` is a different, existing WAL directory named in the OPTIONS file; the WAL
-    files found decide which of the two is used. `is_wal_dir_given` is true if the user specified
-    the directory. `at_rest` holds the encryption dictionaries of a store that has encrypted files.
+    `db_dir` contains the CURRENT file, and `wal_dir` contains the WAL files. `is_wal_dir_given` is
+    true if the user specified `wal_dir`. If the OPTIONS file names another existing WAL directory,
+    that is `configured_wal_dir`, and the directory that has the live WAL files is used. `at_rest`
+    holds the encryption dictionaries if the store has encrypted files.
     """
 
     db_dir: Path
@@ -102,7 +103,10 @@ def is_in_use(path: Path) -> bool:
 
 
 def stores_in(path: Path) -> list[Path]:
-    """Return the TiKV data directories directly under `path`, sorted; [] if `path` is a store."""
+    """Return the TiKV data directories that are direct children of `path`, in sorted order.
+
+    Return an empty list if `path` is itself a store.
+    """
     try:
         if (path / "CURRENT").exists() or (path / "db").exists():
             return []

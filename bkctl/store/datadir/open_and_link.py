@@ -46,7 +46,10 @@ def opened_manifest(manifest: Path) -> Iterator[tuple[int, int]]:
 
 @contextlib.contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Convert an OSError on the required store file `path` to CorruptionError or SourceError."""
+    """Convert an OSError from reading the store file `path` into a bkctl error.
+
+    A missing file raises CorruptionError. Any other OSError raises SourceError.
+    """
     try:
         yield
     except FileNotFoundError:
@@ -66,7 +69,10 @@ def size_of(path: Path) -> int:
 
 
 def manifest_name(named: bytes, db_dir: Path) -> str:
-    """Return the MANIFEST name in CURRENT's contents, `named`; raise CorruptionError if invalid."""
+    """Return the name of the current MANIFEST, given the contents `named` of the CURRENT file.
+
+    Raise CorruptionError if the contents are not a MANIFEST name.
+    """
     match = re.fullmatch(rb"(MANIFEST-\d+)\n", named)
     if match is None:
         raise CorruptionError(
@@ -84,7 +90,7 @@ def open_sized(path: Path, size: int, named: str) -> int:
     try:
         descriptor = open_regular(path)
     except FileNotFoundError:
-        raise CorruptionError(f"{path}: missing: {named}") from None
+        raise CorruptionError(f"{path}: missing: {named}, so the store is incomplete") from None
     except OSError as e:
         raise SourceError(unreadable(path, e)) from None
     found = os.fstat(descriptor).st_size
@@ -97,7 +103,11 @@ def open_sized(path: Path, size: int, named: str) -> int:
 
 
 def link_open(link: Path, descriptor: int, original: Path) -> None:
-    """Create `link` to the open file `descriptor`, whose path in the store is `original`."""
+    """Create a link at `link` to a store file that this process has open as `descriptor`.
+
+    The link is a symlink into /proc. Without /proc, it is a hard link to the file's path
+    `original`.
+    """
     target = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
     if target.exists():
         link.symlink_to(target)
@@ -146,10 +156,10 @@ def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> 
 
 
 def allow_descriptors(count: int, source: Path, what: str) -> None:
-    """Raise the soft limit on open files so that `count` more files fit, with a reserve.
+    """Raise the process's soft limit on open files so that it can open `count` more files.
 
-    `what` describes the files of `source` in errors. Raise SourceError if the hard limit is too
-    low.
+    Raise SourceError if the hard limit is too low. The error names the store `source` and uses
+    `what` to describe the files, for example "blob files".
     """
     needed = count + _SPARE_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -49,13 +49,20 @@ def is_encrypted_snapshot(db_dir: Path) -> bool:
 
 
 def note_added(db_dir: Path, ivs: Mapping[str, bytes]) -> None:
-    """Record the IVs of files added to a store snapshot, for the process that owns it."""
+    """Record the initialization vectors (IVs) of encrypted files added to a store snapshot.
+
+    The process that owns the snapshot reads them with `take_added`, so that it can decrypt the
+    files.
+    """
     lines = (f"{name} {iv.hex()}\n" for name, iv in ivs.items())
     (db_dir / _ADDED).write_text("".join(lines))
 
 
 def take_added(db_dir: Path) -> dict[str, bytes]:
-    """Return the IVs recorded by `note_added`, by file name, and delete the record."""
+    """Return the initialization vector of each file newly added to a store snapshot, by name.
+
+    The list that `note_added` wrote is deleted after it has been read.
+    """
     path = db_dir / _ADDED
     if not path.exists():
         return {}

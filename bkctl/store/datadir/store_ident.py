@@ -27,7 +27,10 @@ class StoreIdent(Struct, frozen=True):
 
 
 def expired_by(ts: int, api_version: int) -> int | None:
-    """Return `ts` in Unix seconds, for RawKV TTL checks; None for API V1, which has no TTL."""
+    """Convert the TSO `ts` to Unix seconds, for comparison with RawKV expiry times.
+
+    Return None for API V1, in which keys do not expire.
+    """
     return None if api_version == API_V1 else physical_ms(ts) // 1000
 
 

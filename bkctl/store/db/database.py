@@ -97,9 +97,7 @@ class Database:
         return key if isinstance(key, bytes) and key >= lower else None
 
     def has(self, family: str, key: bytes) -> bool:
-        """Return whether `key` exists in a column family, even if its value is in a Titan blob
-        file.
-        """
+        """Return whether `key` exists in a column family, without reading any Titan blob file."""
         if family != BLOB_FAMILY or not self._blob_files().has_titandb:
             return self.get(family, key) is not None
         return self.scan_columns(family, key, key + b"\0").take_stored() is not None
@@ -177,8 +175,9 @@ class Database:
         )
 
     def error(self, error: Exception) -> BkctlError:
-        """Convert a RocksDB exception to a one-line bkctl error that shows the
-        store's own paths.
+        """Convert a RocksDB exception to a one-line bkctl error.
+
+        Paths in the temporary snapshot are replaced by the paths in the original store.
         """
         text = " ".join(str(error).split())
         if "No space left" in text or "Disk quota" in text:

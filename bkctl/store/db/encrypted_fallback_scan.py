@@ -29,7 +29,11 @@ _CHUNK = 1 << 20
 
 
 class MemoryScan:
-    """A RecordScan of `[lower, upper)` that has RocksDB read decrypted copies of the SST files."""
+    """A scan of an encrypted store in which RocksDB reads decrypted copies of the SST files.
+
+    The copies are kept in memory. The key range `[lower, upper)` is read in subranges, so that only
+    some of the files are decrypted at a time.
+    """
 
     def __init__(
         self, tables: Tables, source: Path, family: str, lower: bytes, upper: bytes
@@ -72,7 +76,10 @@ class MemoryScan:
             self._next = max(self._next, key)
 
     def close(self) -> None:
-        """Release the current subrange; a later `take` continues with the next one."""
+        """Delete the decrypted files of the current key subrange.
+
+        A later `take` continues with the next subrange.
+        """
         self._scan = None
         if self._database is not None:
             self._database.close()
@@ -82,7 +89,10 @@ class MemoryScan:
             self._folder = None
 
     def _open_part(self) -> bool:
-        """Decrypt and open the next subrange; return False at the end of the range."""
+        """Decrypt the SST files of the next key subrange and start a RocksDB scan of them.
+
+        Return False if the entire key range has been read.
+        """
         if self._next >= self._upper:
             return False
         start, self._next, files = self._next, *self._part(self._next)
@@ -102,7 +112,10 @@ class MemoryScan:
         return True
 
     def _part(self, start: bytes) -> tuple[bytes, list[LiveFile]]:
-        """Return the end of the subrange that starts at `start`, and the files that overlap it."""
+        """Choose the key subrange to decrypt next, beginning at `start`.
+
+        Return its end key and the SST files that overlap it.
+        """
         left = [
             file
             for file in self._files

@@ -9,7 +9,10 @@ _BLOCK_CACHE = 8 << 20
 
 
 def rocksdb_options(levels: int | None = None) -> Options:
-    """Return options that bound memory for any number of files; `levels` sets the level count."""
+    """Return RocksDB options that keep memory use bounded regardless of the number of SST files.
+
+    `levels` overrides the default number of LSM levels.
+    """
     options = Options(raw_mode=True)
     if levels is not None:
         options.set_num_levels(levels)

@@ -24,7 +24,8 @@ class FileKey(Struct, frozen=True):
     def __post_init__(self) -> None:
         if len(self.iv) != IV_SIZE:
             raise CorruptionError(
-                f"the file's initialization vector (IV) has {len(self.iv)} bytes, not {IV_SIZE}"
+                "the encryption metadata is corrupt: the file's initialization vector (IV) has "
+                f"{len(self.iv)} bytes, not {IV_SIZE}"
             )
 
     def crypt(self, data: bytes, offset: int) -> bytes:

@@ -31,7 +31,11 @@ _ATTEMPTS = 20
 
 
 class AtRestPlace(Struct, frozen=True):
-    """The paths of the dictionaries' directory, the RocksDB, and the master key file if given."""
+    """The paths needed to decrypt a store that is encrypted at rest.
+
+    `folder` contains `file.dict` and `key.dict`, and `db_dir` is the RocksDB directory.
+    `master_key` is the key file that the user specified, if any.
+    """
 
     folder: Path
     db_dir: Path
@@ -144,9 +148,10 @@ class PathFinder:
     """Maps the local path of a store's file to its path in TiKV's file dictionary."""
 
     def __init__(self, data_dir: Path, db_dir: Path, told_data_dir: str) -> None:
-        """Take the local data and RocksDB directories, and TiKV's configured data directory.
+        """Set up the mapping for a store in the local directories `data_dir` and `db_dir`.
 
-        `data_dir` equals `db_dir` if the dictionaries were copied into the RocksDB directory.
+        `told_data_dir` is the data directory in TiKV's configuration. `data_dir` equals `db_dir` if
+        the encryption dictionaries were copied into the RocksDB directory.
         """
         self._data_dir = os.path.realpath(data_dir)
         self._db_dir = os.path.realpath(db_dir)
@@ -155,9 +160,10 @@ class PathFinder:
         self._real_folders: dict[Path, str] = {}
 
     def find(self, path: Path, names: Iterable[str]) -> list[str]:
-        """Return the paths under which the dictionary `names` may list `path`, likeliest first.
+        """Return the paths under which TiKV's file dictionary may list the local file `path`.
 
-        Raise SourceError if the match is ambiguous.
+        `names` are all paths in the dictionary. The most likely path is returned first. Raise
+        SourceError if the match is ambiguous.
         """
         folder = path.parent
         if folder not in self._real_folders:
@@ -192,8 +198,11 @@ class PathFinder:
         return None
 
     def _find_root(self, folder: str, names: Iterable[str]) -> str | None:
-        """Return the path prefix that precedes `folder` in `names`, or None if no name has
+        """Return the data directory under which TiKV's file dictionary lists the subdirectory
         `folder`.
+
+        `names` are all paths in the dictionary. Return None if none of them is in such a
+        subdirectory.
         """
         if folder not in self._roots:
             inside = re.compile(f"(|.*/){re.escape(folder)}/[^/]+", re.DOTALL)

@@ -56,7 +56,10 @@ class EnvelopeHeader(Struct, frozen=True):
 
 
 def parse_header(data: bytes, path: Path) -> EnvelopeHeader:
-    """Parse the header at the start of `data`; raise CorruptionError, naming `path`, if invalid."""
+    """Parse the header of an encryption dictionary from the start of `data`.
+
+    Raise CorruptionError, naming `path`, if the header is invalid.
+    """
     if len(data) < HEADER_SIZE:
         raise CorruptionError(
             f"{path}: the encryption dictionary is truncated: {len(data)} bytes are too few "
@@ -95,7 +98,11 @@ def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
 
 
 def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
-    """Parse and decrypt an EncryptedContent message; raise the same errors as `read_envelope`."""
+    """Parse the EncryptedContent message of an encryption dictionary and return its plaintext.
+
+    Raise SourceError if the master key is wrong, missing or held in a KMS. Raise CorruptionError if
+    the message is corrupt.
+    """
     try:
         encrypted = parse(encryptionpb_pb2.EncryptedContent, content)
     except CorruptionError as e:

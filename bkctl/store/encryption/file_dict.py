@@ -38,10 +38,12 @@ _MAX_BYTES, _MAX_CONTENT = 2 << 30, 256 << 20
 
 
 class FileDictionary:
-    """The contents of `file.dict` as of the last `refresh`; a running TiKV keeps changing it."""
+    """TiKV's `file.dict`, which records the encryption method, key ID and IV of each file.
+
+    A running TiKV keeps changing the file, so the entries are those of the last `refresh`.
+    """
 
     def __init__(self, path: Path, master_keys: MasterKeys) -> None:
-        """Store the arguments; the file is not read until the first `refresh`."""
         self.path = path
         self._master_keys = master_keys
         # Kept open so that its inode number is not reused for another file.
@@ -89,8 +91,9 @@ class FileDictionary:
                 yield name
 
     def get(self, name: str) -> encryptionpb_pb2.FileInfo | None:
-        """Return the encryption entry for path `name`, or None if it is
-        unlisted (not encrypted).
+        """Return the encryption method, key ID and IV of the file that TiKV knows as `name`.
+
+        Return None if the file is not listed, which means that it is not encrypted.
         """
         content = self._infos.get(name)
         if content is None:

@@ -67,8 +67,9 @@ class MasterKeys:
         self._given, self._config, self._warn = given, config, warn
 
     def load(self, encrypted: Path) -> list[MasterKey]:
-        """Return the master keys to try on the file `encrypted`; raise
-        SourceError if none exists.
+        """Return the master keys to try when decrypting the file `encrypted`.
+
+        Raise SourceError if no master key file is found.
         """
         if self._given is not None:
             return [read_master_key(self._given, self._warn)]

@@ -47,12 +47,13 @@ LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 
 
 class LogHistory(Struct, frozen=True):
-    """The state at the start of a MANIFEST, and the WAL files that were created since.
+    """The facts in a MANIFEST that are used to detect missing write-ahead log (WAL) files.
 
-    At the start, sequence numbers up to `start_sequence` and file numbers below `next_file` were
-    assigned. Later WAL files start after sequence number `flushed_to`; `named` are those that the
-    MANIFEST mentions and still needs. `kept_from` is the oldest WAL number that RocksDB needs, or 0
-    if that is not recorded.
+    When the MANIFEST was created, the last sequence number was `start_sequence` and the next file
+    number was `next_file`. WAL files created since then hold only writes after sequence number
+    `flushed_to`. `named` holds the numbers of those files that the MANIFEST mentions and still
+    needs. `kept_from` is the number of the oldest WAL file that RocksDB needs, or 0 if it is not
+    recorded.
     """
 
     next_file: int = 0
@@ -63,7 +64,9 @@ class LogHistory(Struct, frozen=True):
 
 
 class HistoryBuilder:
-    """Builds a LogHistory from a MANIFEST's version edits, in order."""
+    """Collects the information about WAL files from a MANIFEST's version edits
+    into a LogHistory.
+    """
 
     def __init__(self) -> None:
         self._next_file = self._begun_at = self._flushed_to = 0
@@ -71,7 +74,11 @@ class HistoryBuilder:
         self._says_what_is_kept = False
 
     def add(self, numbers: Mapping[int, int], last_sequence: int) -> None:
-        """Apply one version edit, given its numeric fields by tag and the last sequence number."""
+        """Record the WAL numbers in one version edit of the MANIFEST.
+
+        `numbers` maps the edit's tags to their values. `last_sequence` is the database's last
+        sequence number after the edit.
+        """
         # The edits that describe a MANIFEST's initial state have no next file number.
         self._says_what_is_kept |= MIN_LOG_TO_KEEP in numbers
         if not self._next_file:
@@ -103,7 +110,10 @@ _NEW_FILE_TAGS = {7, 100, 102, 103}
 
 
 class LiveFile(Struct, frozen=True):
-    """One SST file of the current version; keys are user keys, inclusive; size in bytes."""
+    """An SST file that the MANIFEST lists as part of the database.
+
+    `size` is in bytes. `smallest_key` and `largest_key` are user keys, and both are inclusive.
+    """
 
     number: int
     family: str
@@ -147,9 +157,9 @@ class ColumnFamily(Struct, frozen=True):
 class ManifestState(Struct, frozen=True):
     """The database state that results from applying all version edits of a MANIFEST.
 
-    WAL files from `min_log_number` on hold unflushed records. `known_numbers` are the numbers of
-    all live and deleted files. `ingested` are the sequence numbers of files that have only one, as
-    ingested files do. `edits` is the edit history.
+    WAL files numbered `min_log_number` or higher hold unflushed records. `known_numbers` are the
+    numbers of all live and deleted SST files. `ingested` holds the sequence number of each SST file
+    whose records all share one number, as is the case for ingested files.
     """
 
     live_files: tuple[LiveFile, ...]
@@ -217,7 +227,10 @@ class _StateBuilder:
         self._apply(edit)
 
     def _moves(self, edit: _Edit) -> tuple[list[Span], list[Span]]:
-        """Return the key ranges of write CF files that an edit ingests, and of those it drops."""
+        """Return the key ranges of the write CF files that a version edit ingests or drops.
+
+        The result is (ingested ranges, dropped ranges). Both are empty for a flush or a compaction.
+        """
         family = self._families.get(edit.family_id)
         if family is None or family.name != FAMILY or bool(edit.deleted) == bool(edit.new_files):
             return [], []
@@ -351,7 +364,8 @@ class _Edit(Struct):
         while (custom := decode_uvarint(record, pos))[0] != 1:
             if custom[0] != 2:
                 raise CorruptionError(
-                    f"a WAL entry in the MANIFEST has the unknown field {custom[0]}"
+                    "the file is corrupt or from a newer RocksDB: a WAL entry in the MANIFEST "
+                    f"has the unknown field {custom[0]}"
                 )
             size, pos = decode_uvarint(record, custom[1])
         self.tracked.append((number, size))
@@ -383,5 +397,5 @@ class _Edit(Struct):
 def _string(record: bytes, pos: int) -> tuple[bytes, int]:
     length, pos = decode_uvarint(record, pos)
     if pos + length > len(record):
-        raise CorruptionError("a version edit in the MANIFEST is truncated")
+        raise CorruptionError("the file is corrupt: a version edit in the MANIFEST is truncated")
     return record[pos : pos + length], pos + length

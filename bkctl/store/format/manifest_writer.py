@@ -32,10 +32,10 @@ _FILES_PER_EDIT = 1024
 def without_files(
     blocks: Iterable[bytes], path: Path, files: Iterable[LiveFile]
 ) -> Iterator[bytes]:
-    """Yield the MANIFEST `blocks` in chunks, followed by edits that delete the live `files`.
+    """Yield the bytes of a copy of a MANIFEST from which the SST `files` are removed.
 
-    A truncated final record is dropped, as RocksDB would do. Raise CorruptionError, naming `path`,
-    for other corruption.
+    `blocks` is the content of the original MANIFEST. A truncated final record is dropped, as
+    RocksDB would do. Raise CorruptionError, naming `path`, for other corruption.
     """
     records = read_records(blocks, path, torn_tail_ok=True)
     yield from write_records(chain(records, _deletions(files)))
@@ -48,11 +48,11 @@ def with_files(
     state: ManifestState,
     next_log: int,
 ) -> Iterator[bytes]:
-    """Yield the MANIFEST `blocks` in chunks, followed by edits that add `files`.
+    """Yield the bytes of a copy of a MANIFEST to which the SST `files` are added.
 
-    The files hold the records of the WAL files before `next_log`. `state` supplies the column
-    families and the current last sequence number. The files are in level 0, where approximate key
-    bounds are harmless.
+    `blocks` is the content of the original MANIFEST. The added files replace the WAL files numbered
+    below `next_log`. `state` supplies the column families and the last sequence number. The files
+    are in level 0, where approximate key bounds are harmless.
     """
     ends = chain([_release_wals_edit(state, next_log)], _log_numbers(state, next_log))
     records = read_records(blocks, path, torn_tail_ok=True)

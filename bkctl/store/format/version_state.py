@@ -26,7 +26,10 @@ FAMILY = "write"
 
 
 class Move(Struct, frozen=True):
-    """A write CF file that was ingested or dropped: its edit number and inclusive key bounds."""
+    """An SST file of the write CF that was ingested into the database or dropped from it.
+
+    `edit` is the number of the MANIFEST edit that did so. Both key bounds are inclusive.
+    """
 
     edit: int
     smallest_key: bytes
@@ -34,7 +37,11 @@ class Move(Struct, frozen=True):
 
 
 class Edits(Struct):
-    """A MANIFEST's history: the running checksum after each edit, and ingested or dropped files."""
+    """The history of a MANIFEST's version edits, used to find what changed between two backups.
+
+    `checksums` holds the running checksum after each edit. `moves` lists the SST files that were
+    ingested or dropped.
+    """
 
     checksums: array[int] = field(default_factory=lambda: array("I"))
     moves: list[Move] = field(default_factory=list)
@@ -66,17 +73,22 @@ else:
 
 
 class Newest(Struct, frozen=True):
-    """The sequence number and key checksum of the newest write CF record in the WAL, or zeros."""
+    """Identifies the newest write CF record in a store's WAL, to detect a rolled-back store.
+
+    `sequence` is the record's sequence number, and `key` is a checksum of its key. Both are 0 if
+    the WAL has no such record.
+    """
 
     sequence: Count = 0
     key: Count = 0
 
 
 class Lineage(Struct, frozen=True):
-    """A RocksDB's state at one moment; `files` maps write CF file numbers to their sizes.
+    """The state of a RocksDB database at backup time, from which a later backup detects changes.
 
-    `outline` is a checksum of those files' MANIFEST entries. `newest` is None if the newest WAL
-    record was not determined.
+    `files` maps the number of each SST file of the write CF to its size. `outline` is a checksum of
+    the MANIFEST entries of those files. `newest` identifies the newest WAL record, and is None if
+    that was not determined.
     """
 
     manifest: str
@@ -100,9 +112,10 @@ class Lineage(Struct, frozen=True):
         }
 
     def moves_since(self, earlier: Lineage, edits: Edits) -> list[Span] | None:
-        """Return the key ranges of files ingested or dropped since the state `earlier`.
+        """Return the key ranges of the SST files ingested or dropped since the state `earlier`.
 
-        `edits` is the history of this state. Return None if it does not include `earlier`.
+        `edits` is the history of the current MANIFEST. Return None if that history does not go back
+        to `earlier`, for example because RocksDB has started a new MANIFEST.
         """
         if self.manifest != earlier.manifest or not 0 < earlier.edits <= len(edits.checksums):
             return None

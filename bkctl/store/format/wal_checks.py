@@ -122,12 +122,15 @@ def _check_gone(read: Sequence[_ReadLog], state: ManifestState, options: int) ->
 
 
 def _expected_wal_numbers(present: Set[int], state: ManifestState, options: int) -> set[int]:
-    """Return the numbers of WAL files that must have existed in a store that accepted writes.
+    """Return the numbers of the WAL files that must exist in a store that has accepted writes.
 
-    On opening, RocksDB records a number that no WAL file has, creates a WAL file and writes an
-    OPTIONS file, numbered in that order, before it accepts writes. A recorded number above
-    `options` is therefore a real WAL file, and the WAL file created on opening is numbered below
-    it.
+    `present` holds the numbers of the WAL files found, and `options` is the number of the newest
+    OPTIONS file.
+
+    When RocksDB opens a database, it uses three file numbers in this order: one that it records in
+    the MANIFEST but gives to no file, one for a new WAL file, and one for the OPTIONS file. A
+    recorded number above `options` therefore belongs to a real WAL file. The WAL file created on
+    opening has a number below `options`.
     """
     oldest = state.log_history.kept_from
     if not oldest:
@@ -172,16 +175,18 @@ def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestStat
     if missing and not explained:
         raise CorruptionError(
             f"{this.log.path}: writes {missing[0]} to {missing[-1]} are missing: {what} ends with "
-            f"sequence number {missing[0] - 1}, and this WAL file starts with {first}; "
+            f"RocksDB sequence number {missing[0] - 1}, and this WAL file starts with {first}; "
             f"{_INCOMPLETE}"
         )
 
 
 def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
-    """Return whether ingestion during WAL file `log` can explain the `missing` sequence numbers.
+    """Return whether SST ingestion can explain a gap in the WAL's sequence numbers.
 
-    For files compacted before the MANIFEST was started, the only available check is that at least
-    as many file numbers as sequence numbers are unaccounted for.
+    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the gap, and
+    `log` is the number of the WAL file before it. Files that were compacted before the MANIFEST was
+    created are no longer listed. For those, the gap is accepted if enough file numbers are
+    unaccounted for.
     """
     history = state.log_history
     ingested = {number for number in state.ingested if number in missing}
@@ -226,7 +231,8 @@ def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
         if file.largest_sequence > highest and file.largest_sequence not in state.ingested:
             raise CorruptionError(
                 f"{last.log.path}: the write-ahead log is truncated: it ends with write "
-                f"{highest}, but {file.name} holds write {file.largest_sequence}; {_INCOMPLETE}"
+                f"{highest}, but {file.name} holds write {file.largest_sequence} (RocksDB "
+                f"sequence numbers); {_INCOMPLETE}"
             )
 
 

@@ -45,12 +45,14 @@ Opener = Callable[[Path], FileReader]
 
 
 class WalSummary(Struct, frozen=True):
-    """A summary of a WAL file up to `size`, the end of its last valid record.
+    """The result of validating one write-ahead log (WAL) file.
 
-    `first` is the sequence number of the first write and `next` the one after the last; both are
-    None if there are no writes. `highest` is the maximum, as numbers may go backwards. `trouble`
-    describes the corruption at `size`, and is empty at a clean end. `is_torn` is true if no valid
-    record follows the corruption, which indicates a partly written record.
+    `size` is the offset at which the last valid record ends. `first` is the sequence number of the
+    first write, and `next` is the number after the last write. Both are None if the file has no
+    writes. `highest` is the highest sequence number, which is not always the last.
+
+    `trouble` describes the corruption at offset `size`, and is empty if there is none. `is_torn` is
+    true if no valid record follows the corruption, which indicates a partly written record.
     """
 
     size: int
@@ -100,7 +102,10 @@ def read_batches(path: Path, number: int, opened: Opener = FileReader) -> Iterat
 
 
 def _batches(file: FileReader, number: int) -> Iterator[tuple[bytes | None, int]]:
-    """Yield each record's decompressed write batch (None for a marker) and its end offset."""
+    """Yield the decompressed write batch and the end offset of each record in a WAL file.
+
+    The batch is None for a control record, such as the one that sets the compression type.
+    """
     is_compressed = False
     begin = 0
     for record in read_log(read_blocks(file.read_at, file.size), number):

@@ -34,12 +34,13 @@ Stored = tuple[ByteStrings, StoredValues]
 
 
 class Ways(Struct, frozen=True):
-    """The readers available to a scan of one column family.
+    """The alternative ways in which a scan can read one column family.
 
-    `tables` returns the SST files, or raises UnreadableError if they do not hold the entire column
-    family. `plain` starts RocksDB's own scan at a key, given the error that caused the fallback.
-    `blobs` reads values from Titan's blob files. Blocks compressed with `reused_codec` are also
-    kept in compressed form, so that a writer can reuse them.
+    `tables` returns the SST files for bkctl's own readers. It raises UnreadableError if they do not
+    hold the entire column family. `plain` starts the fallback scan with RocksDB, given a start key
+    and the error that caused the fallback. `blobs` reads values from Titan's blob files. Blocks
+    compressed with `reused_codec` are also kept in compressed form, so that an SST writer can copy
+    them.
     """
 
     tables: Callable[[], Tables]
@@ -60,7 +61,11 @@ class ColumnScan:
         suffixes: Suffixes | None = None,
         hidden: HiddenKeys | None = None,
     ) -> None:
-        """Start the scan, omitting `hidden` keys and possibly keys that have none of `suffixes`."""
+        """Start a scan of `[lower, upper)` in a column family.
+
+        Keys in the `hidden` ranges are skipped. Keys whose timestamp suffix is outside `suffixes`
+        may be skipped too.
+        """
         self._hidden = hidden
         self._family, self._ways, self._suffixes = family, ways, suffixes
         self._lower, self._upper = lower, upper
@@ -100,7 +105,11 @@ class ColumnScan:
         return keys.slice(0, count), values
 
     def take_stored(self) -> Stored | None:
-        """Return the next batch with blob indexes unresolved; do not mix with calls of `take`."""
+        """Return the next batch of keys and values without reading Titan blob files.
+
+        A value that is in a blob file is returned as its blob index. Return None at the end of the
+        scan. Do not mix calls of this method with calls of `take`.
+        """
         while (read := self._take_checked()) is not None and self._hidden is not None:
             rows = self._hidden.shown(read[0])
             if rows is None:
@@ -129,7 +138,10 @@ class ColumnScan:
         return self._take_plain()
 
     def resolve(self, keys: ByteStrings, stored: StoredValues) -> ByteStrings:
-        """Return the values of at least the first of `keys`, reading blob files where needed."""
+        """Return the values of `keys`, replacing Titan blob indexes in `stored` with the data.
+
+        To bound memory, the result may cover only the first few keys, but always at least one.
+        """
         return self._ways.blobs.resolve(keys, stored)
 
     def seek(self, key: bytes) -> None:
@@ -139,9 +151,10 @@ class ColumnScan:
         self._open(key, SEEK_CHUNK)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """Look up the values of a prefix of `keys`; return None if a scan is needed instead.
+        """Look up the values of the sorted `keys` directly, without moving the scan position.
 
-        The scan position does not change. See `Lookup.find`.
+        About `plain_bytes` uncompressed bytes are read, so the result may cover only the first few
+        keys. Return None if the keys cannot be looked up this way and must be scanned.
         """
         try:
             if self._lookup is None:

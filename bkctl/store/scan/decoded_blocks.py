@@ -47,7 +47,7 @@ class FileBlocks(Struct, frozen=True):
 
 
 def uncompressed_block_sizes(stretches: Sequence[FileBlocks]) -> list[int]:
-    """Return the uncompressed size of every block in `stretches`."""
+    """Return the uncompressed size of each data block in a list of blocks read from SST files."""
     return [size for stretch in stretches for size in stretch.blocks.sizes]
 
 
@@ -57,9 +57,11 @@ def records(
     room: PlainBlocks | None = None,
     most: int | None = None,
 ) -> Columns:
-    """Decode the blocks in `stretches` into one record batch, using the buffer `room` if given.
+    """Decompress and decode data blocks from one or more SST files into one record batch.
 
-    `wanted` and `most` are passed to `decode_blocks`. Raise its errors, and UnreadableError.
+    The blocks are decompressed into `room`, if given. Records whose key does not match the filter
+    `wanted` may be omitted. Raise TooManyError if there are more than `most` records,
+    CorruptionError for an invalid block, and UnreadableError for data that only RocksDB can read.
     """
     blocks = room or PlainBlocks.empty(uncompressed_block_sizes(stretches))
     unpack([stretch.blocks for stretch in stretches], blocks)
@@ -75,7 +77,8 @@ def records(
         rows = row_counts(columns, blocks)
         if (columns.trailers[np.repeat(ingested, rows)] > _KIND_MASK).any():
             raise UnreadableError(
-                "the records of an ingested SST file have their own sequence numbers"
+                "cannot read the SST file directly: the records of an ingested SST file have "
+                "their own sequence numbers"
             )
         trailers = np.repeat(sequences << np.uint64(KIND_BITS), counts)
         columns.trailers |= np.repeat(trailers, rows)
@@ -85,7 +88,11 @@ def records(
 def _stored_blocks(
     columns: Columns, stretches: Sequence[FileBlocks], blocks: PlainBlocks
 ) -> StoredBlocks | None:
-    """Return the compressed blocks reusable in a backup: only values with sequence number 0."""
+    """Return the compressed blocks that can be copied unchanged into a backup's SST file.
+
+    A block qualifies if all its records are values with sequence number 0. Return None if no block
+    does.
+    """
     if not any(stretch.blocks.stored[0].codec for stretch in stretches):
         return None
     stored = [block for stretch in stretches for block in stretch.blocks.stored]

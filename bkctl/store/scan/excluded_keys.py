@@ -27,7 +27,7 @@ class HiddenKeys:
         assert all(before <= after for before, after in pairwise(self._bounds))
 
     def write(self) -> Iterator[bytes]:
-        """Yield the lines of a file from which `read` recreates this object."""
+        """Serialize the excluded key ranges as lines of text, which `read` can load again."""
         yield ",".join(sorted(self._families)).encode() + b"\n"
         for bound in self._bounds:
             yield bound.hex().encode() + b"\n"
@@ -48,8 +48,9 @@ class HiddenKeys:
         return bisect_right(self._bounds, key) % 2 == 1
 
     def shown(self, keys: ByteStrings) -> I64 | None:
-        """Return the indexes of the sorted `keys` that are not excluded, or None if none is
-        excluded.
+        """Return the positions in the sorted batch `keys` that are outside all excluded ranges.
+
+        Return None if the batch has no excluded key.
         """
         total = len(keys)
         # Each bound between the first and the last key toggles the exclusion.

@@ -50,7 +50,10 @@ _MANY = 4
 
 
 class MergedScan:
-    """A vectorized scan of the visible records of `[lower, upper)`, in key order."""
+    """A scan that merges SST files and returns the newest value of each key, in batches.
+
+    It covers the key range `[lower, upper)` in key order and omits deleted keys.
+    """
 
     def __init__(
         self,
@@ -62,11 +65,13 @@ class MergedScan:
         suffixes: Suffixes | None = None,
         reused_codec: str = "",
     ) -> None:
-        """Start the scan; the first batch reads about `first` bytes of each sorted run.
+        """Start the scan; the first batch reads about `first` bytes from each sorted run of SST
+        files.
 
-        Records whose key has none of `suffixes` may be omitted. Without `suffixes`, values refer to
-        their source blocks if those are compressed with `reused_codec`. Raise UnreadableError or
-        CorruptionError if this reader cannot read the files.
+        Records whose timestamp suffix is outside `suffixes` may be omitted. Without `suffixes`,
+        blocks compressed with `reused_codec` are kept with the values, so that an SST writer can
+        copy them unchanged. Raise UnreadableError or CorruptionError if this reader cannot read the
+        files.
         """
         self._lower, self._upper, self._suffixes = lower, upper, suffixes
         if suffixes is not None:
@@ -104,7 +109,10 @@ class MergedScan:
         return None
 
     def _window(self) -> Columns | None:
-        """Read and merge the next batch from all runs; return None if the batch has no records."""
+        """Read the next blocks of all sorted runs and merge their records into one batch.
+
+        Return None if the batch has no records.
+        """
         self._read()
         before = sum(cursor.taken for cursor in self._cursors)
         most = _MAX_RECORDS * 3 // 2
@@ -138,7 +146,10 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Remove the records after `bound` from `pieces`, and keep them for the next batch."""
+        """Remove the records that sort after `bound` from the batches in `pieces`.
+
+        The removed records are kept for the next merge.
+        """
         before: list[Columns] = []
         after: list[Columns] = []
         for piece in pieces:
@@ -152,7 +163,10 @@ class MergedScan:
         self._rest = merge(after).compact() if after else None
 
     def _read(self) -> None:
-        """Read the blocks of one batch, always advancing the run that is at the lowest key."""
+        """Read the data blocks for the next batch from the sorted runs of SST files.
+
+        The run whose read position has the lowest key is always advanced first.
+        """
         left = self._wanted
         least = left // (_STEPS * max(1, len(self._cursors)))
         lagging = [(cursor.reached, number) for number, cursor in enumerate(self._cursors)]
@@ -193,7 +207,10 @@ def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, Store
     is_first = columns.keys.differs_from_previous(previous)
     is_known = is_value | (kinds == _DELETION) | (kinds == _SINGLE_DELETION)
     if not is_known.all():
-        raise UnreadableError("an SST file has a record that is neither a value nor a deletion")
+        raise UnreadableError(
+            "cannot read the SST files directly: an SST file has a record that is neither a "
+            "value nor a deletion"
+        )
     stored = StoredValues(columns.values, is_blob)
     index = np.flatnonzero(is_first & is_value)
     if len(index) == len(columns):
@@ -239,9 +256,9 @@ def _sorted(pieces: Sequence[Columns]) -> Columns:
 
 
 def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
-    """Return the keys of all `pieces` as the rows of one matrix, padded with zeros.
+    """Copy several batches of keys into one zero-padded matrix with one key per row.
 
-    Each piece's keys go to its row numbers in `places`, or by default after the previous piece.
+    `places` gives the target row numbers of each batch. By default, the batches follow one another.
     """
     width = max(keys.width or int(keys.lengths.max()) for keys in pieces)
     make = np.empty if all(keys.width == width for keys in pieces) else np.zeros
@@ -255,7 +272,10 @@ def _padded(pieces: Sequence[ByteStrings], places: Sequence[I64] = ()) -> U8:
 
 
 def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
-    """Return the concatenated values of `pieces` in `order`, with their reusable blocks."""
+    """Concatenate the values of several record batches and rearrange them in `order`.
+
+    The result keeps track of the compressed source blocks that an SST writer can still copy.
+    """
     values = ByteStrings.joined([piece.values for piece in pieces]).take(order)
     if any(piece.values.blocks is not None for piece in pieces):
         places = np.empty(len(order), np.int64)
@@ -265,7 +285,10 @@ def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
 
 
 def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
-    """Return the reusable blocks of `pieces` after their records have moved to rows `places`."""
+    """Return the compressed source blocks that can still be copied unchanged after a merge.
+
+    `pieces` are the merged record batches, and `places` holds the new position of each record.
+    """
     stops = np.cumsum([len(piece) for piece in pieces]).tolist()
     return combine_blocks(
         [

@@ -27,7 +27,10 @@ class Lookup:
     """Looks up values by key in the SST files of one column family."""
 
     def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
-        """Prepare lookups of keys in `[lower, upper)`; raise the errors of `Tables.runs`."""
+        """Prepare to look up keys in the range `[lower, upper)` of a column family.
+
+        Raise CorruptionError or OSError if the MANIFEST cannot be read.
+        """
         self._tables = tables
         runs = tables.runs(family, lower, upper)
         self._runs = sorted(runs, key=lambda run: (run.files[0].level, -_newest(run)))
@@ -36,11 +39,14 @@ class Lookup:
         """The number of runs that the last lookup read, among which the byte budget is divided."""
 
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """Return the values of the sorted `keys`, or of as many leading keys as fit (at least one).
+        """Return the newest value of each of the sorted `keys`.
 
-        Read about `plain_bytes` uncompressed bytes and at most twice that, but at least one block
-        per run. Return None if a key has no value that a lookup can find. Raise UnreadableError,
-        CorruptionError or StorageError if the files cannot be read.
+        About `plain_bytes` uncompressed bytes are read, and at most twice that, but at least one
+        block per sorted run. The result may therefore cover only the first few keys, but always at
+        least one.
+
+        Return None if any of those keys is missing or deleted. Raise UnreadableError,
+        CorruptionError or StorageError if the SST files cannot be read.
         """
         listed, count = keys.tolist(), len(keys)
         newest = np.zeros(count, np.uint64)
@@ -86,10 +92,10 @@ class Lookup:
         wanted: I64,
         plain_bytes: int,
     ) -> tuple[list[FileBlocks], int]:
-        """Read the blocks of a run that can contain the keys at the indexes `wanted`.
+        """Read the data blocks of a sorted run that may contain the keys at the positions `wanted`.
 
-        Return the blocks and the number of leading keys they cover, which is less than all keys if
-        the byte budget runs out.
+        Return the blocks and a count: the blocks cover `keys[:count]`. The count is less than
+        `len(keys)` if reading stopped at the limit of `plain_bytes`.
         """
         stretches: list[FileBlocks] = []
         left, file_number = plain_bytes, 0

@@ -36,7 +36,10 @@ _Record = tuple[bytes, int, bytes]
 
 
 class RowScan:
-    """A record-by-record scan of the visible records of `[lower, upper)`, in key order."""
+    """A scan that merges SST files one record at a time and returns each key's newest value.
+
+    It covers the key range `[lower, upper)` in key order and omits deleted keys.
+    """
 
     def __init__(self, tables: Tables, family: str, lower: bytes, upper: bytes) -> None:
         """Start the scan; raise UnreadableError for unsupported files, or CorruptionError."""
@@ -99,7 +102,10 @@ def _place(records: list[_Record], key: bytes) -> int:
 def _check_order(
     records: list[_Record], last: tuple[bytes, int] | None
 ) -> tuple[bytes, int] | None:
-    """Check that `records` are sorted and follow position `last`; return the last position."""
+    """Raise CorruptionError unless `records` are in internal key order and sort after `last`.
+
+    Return the sort key of the final record, to be passed as `last` for the next block.
+    """
     for key, inverted, _ in records:
         if last is not None and (key, inverted) <= last:
             raise CorruptionError(
@@ -116,7 +122,8 @@ def _decoded(block: bytes, sequence: int | None) -> list[_Record]:
     if sequence is not None:
         if any(trailer > _KIND_MASK for trailer in trailers):
             raise UnreadableError(
-                "the records of an ingested SST file have their own sequence numbers"
+                "cannot read the SST file directly: the records of an ingested SST file have "
+                "their own sequence numbers"
             )
         trailers = [sequence << KIND_BITS | trailer for trailer in trailers]
     unknown = [t & _KIND_MASK for t in trailers if t & _KIND_MASK not in _KINDS]

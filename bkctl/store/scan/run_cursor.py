@@ -29,17 +29,19 @@ Position = tuple[bytes, int]
 
 
 def position(columns: Columns, index: int) -> Position:
-    """Return the position in internal key order of record `index` of a batch."""
+    """Return a sort key for record `index` of a batch: user key ascending, then newest first."""
     return columns.keys[index], MAX_TRAILER - int(columns.trailers[index])
 
 
 class Cursor:
-    """The read position in one sorted run, within the blocks that overlap `[lower, upper)`.
+    """Reads the data blocks of one sorted run (non-overlapping SST files) in `[lower, upper)`.
 
-    Reads are planned from the file indexes first, so that one read fetches many blocks. `stretches`
-    are the blocks read but not yet decoded, with `size` uncompressed bytes; those compressed with
-    `reused_codec` are also kept compressed. `taken` counts the decoded bytes. After `read`, all
-    records up to `reached` have been read.
+    `plan` chooses blocks from the file indexes, and `read` then fetches them together. After
+    `read`, all records up to the position `reached` have been read.
+
+    `stretches` holds the blocks that are read but not yet decoded, and `size` is their uncompressed
+    size. `taken` counts the bytes decoded so far. Blocks compressed with `reused_codec` are also
+    kept in compressed form.
     """
 
     def __init__(
@@ -65,11 +67,10 @@ class Cursor:
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Plan to read the current file past the key `beyond`; return the expected uncompressed
-        size.
+        """Choose the next blocks to read from the current SST file; return their estimated size.
 
-        The size is roughly between `least` and `most` bytes, but at least one block. If `beyond` is
-        None, plan as much as `most` allows.
+        The blocks extend past the key `beyond`, or as far as possible if it is None. Their
+        uncompressed size is roughly between `least` and `most` bytes. At least one block is chosen.
         """
         table = self._table
         if table is None:
@@ -123,7 +124,11 @@ class Cursor:
         self.stretches.append(stretch)
 
     def put_back(self, share: float) -> bool:
-        """Keep only `share` of the blocks read (at least one); return whether any were put back."""
+        """Discard some of the undecoded blocks and rewind, so that they are read again later.
+
+        The first `share` (a fraction) of the blocks is kept, and at least one block. Return whether
+        any block was discarded.
+        """
         total = sum(map(len, self.stretches))
         count = max(1, int(share * total))
         if count == total:
@@ -146,7 +151,10 @@ class Cursor:
         self.taken, self.size = self.taken + self.size, 0
 
     def note_decoded_range(self, first: Position, last: Position) -> None:
-        """Record the first and last decoded positions; raise CorruptionError if out of order."""
+        """Record the sort keys of the first and last record that were just decoded.
+
+        Raise CorruptionError if `first` does not sort after the records decoded earlier.
+        """
         if self._last is not None and first <= self._last:
             raise CorruptionError(
                 f"the SST files are corrupt: keys are out of order at {first[0].hex().upper()}"
@@ -158,10 +166,14 @@ class Cursor:
 def decoded(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, rest: Columns | None, most: int
 ) -> tuple[list[Columns], list[Columns]]:
-    """Decode the cursors' pending blocks; return the sorted batches and the unsorted ones.
+    """Decode the data blocks that the `cursors` have read into record batches.
 
-    All values share one buffer, into which the values of `rest` are also moved. If there are more
-    than `most` records, some blocks are put back. Raise UnreadableError or CorruptionError.
+    Return two lists: the batches that are sorted, and the batches that still need sorting. All
+    values share one buffer. The values of `rest`, the records left over from the previous merge,
+    are moved into it too.
+
+    If there are more than `most` records, some blocks are left for a later call. Raise
+    UnreadableError or CorruptionError if a block cannot be decoded.
     """
     read = [cursor for cursor in cursors if cursor.stretches]
     if not read:
@@ -190,7 +202,10 @@ def _stretches(cursors: Sequence[Cursor]) -> list[FileBlocks]:
 def _decode(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int
 ) -> Columns | None:
-    """Decode the pending blocks of `cursors`, run after run; return None if no record is wanted."""
+    """Decode the blocks that `cursors` have read into one batch, one sorted run after another.
+
+    Return None if the filter `suffixes` leaves no record.
+    """
     columns, room = _at_most(cursors, suffixes, room, most)
     blocks = [sum(map(len, cursor.stretches)) for cursor in cursors]
     for cursor in cursors:
@@ -212,7 +227,10 @@ def _decode(
 def _at_most(
     cursors: Sequence[Cursor], suffixes: Suffixes | None, room: PlainBlocks, most: int | None
 ) -> tuple[Columns, PlainBlocks]:
-    """Decode up to `most` records, but at least one block per run; return them and their blocks."""
+    """Decode the cursors' blocks, leaving some for later if they hold more than `most` records.
+
+    At least one block per cursor is decoded. Return the records and the uncompressed blocks.
+    """
     while True:
         try:
             return records(_stretches(cursors), suffixes, room, most), room

@@ -74,8 +74,9 @@ class SstTable:
 
     @cached_property
     def identity(self) -> bytes:
-        """A hash that identifies the file; it covers the properties, including
-        the creation time.
+        """A hash that identifies this SST file.
+
+        It covers the end of the file, where the table properties record the creation time.
         """
         size = self._reader.size
         tail = self._reader.read_at(max(0, size - _TAIL_SIZE), min(size, _TAIL_SIZE))
@@ -91,19 +92,18 @@ class SstTable:
         self._sst.forget_tail()
 
     def blocks(self, lower: bytes, upper: bytes) -> tuple[int, int]:
-        """Return the range (first, stop) of block numbers that can have keys in
-        `[lower, upper)`.
-        """
+        """Return the half-open range of the data blocks that may have keys in `[lower, upper)`."""
         first = bisect_left(self._separators, lower)
         # A block's keys are at most its separator, and at least the previous block's separator.
         stop = bisect_left(self._separators, upper, first) + 1
         return first, min(stop, len(self))
 
     def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
-        """Return the block number, at most `stop`, at which a read from block `first` should end.
+        """Choose how many data blocks to read from block `first`, and return the end block number.
 
-        The read ends after the block that reaches the key `beyond`, but covers at least `least` and
-        at most `most` compressed bytes.
+        The read extends through the block that reaches the key `beyond`, but covers at least
+        `least` and at most `most` compressed bytes. The result is exclusive and never exceeds
+        `stop`.
         """
         offsets, start = self._offsets, self._offsets[first]
         if beyond is not None:
@@ -116,7 +116,11 @@ class SstTable:
         return self._offsets[stop - 1] + self._sizes[stop - 1] - self._offsets[first]
 
     def separator(self, block: int) -> bytes:
-        """Return the block's index key: at least its last key, at most the next block's first."""
+        """Return the key under which the SST index lists a data block.
+
+        This key is not less than the block's last key, and not greater than the next block's first
+        key.
+        """
         return self._separators[block]
 
     def block_of(self, key: bytes) -> int | None:
@@ -135,9 +139,11 @@ class SstTable:
     def read(
         self, first: int, stop: int, plain_bytes: int, *, for_reuse: bool = False
     ) -> FileBlocks:
-        """Read blocks `[first, stop)`, stopping early (after at least one) at `plain_bytes`.
+        """Read the data blocks numbered `[first, stop)`, without decompressing them.
 
-        See `SstReader.fetch_blocks`. Raise CorruptionError or StorageError on failure.
+        Reading stops early, after at least one block, once the blocks total `plain_bytes` bytes.
+        With `for_reuse`, blocks that another SST file can include unchanged are marked. Raise
+        CorruptionError or StorageError on failure.
         """
         # A block is almost never larger on disk than uncompressed.
         within = bisect_right(self._offsets, self._offsets[first] + plain_bytes, first + 1, stop)
@@ -146,7 +152,10 @@ class SstTable:
         return FileBlocks(blocks, self.sequence)
 
     def read_single(self, numbers: Sequence[int], plain_bytes: int) -> FileBlocks:
-        """Read the blocks with the ascending `numbers`, stopping early at `plain_bytes`."""
+        """Read the data blocks with the given ascending `numbers`, which need not be adjacent.
+
+        Reading stops early once the blocks total `plain_bytes` bytes.
+        """
         handles = [BlockHandle(self._offsets[number], self._sizes[number]) for number in numbers]
         return FileBlocks(self._sst.fetch_blocks(handles, plain_bytes), self.sequence)
 
@@ -234,7 +243,10 @@ class Tables:
         return self._state
 
     def files(self) -> dict[str, list[LiveFile]]:
-        """Return the live SST files by column family; raise the errors of `state`."""
+        """Return the live SST files by column family.
+
+        Raise CorruptionError or OSError if the MANIFEST cannot be read.
+        """
         if self._files is None:
             state = self.state()
             self._files = {name: [] for name in state.families}

@@ -27,9 +27,10 @@ _DATA, _DATA_END = b"z", b"{"
 
 
 class LostKeys(Struct, frozen=True):
-    """A range `[lower, upper)` of stored keys lost to corruption; `why` names the corrupt file.
+    """A range `[lower, upper)` of stored keys whose data was lost to a corrupt file.
 
-    With `only_values`, the records exist, but the values stored in a lost blob file are missing.
+    `why` is the error message that names the file. If `only_values` is true, the keys still exist,
+    but their values were in a lost Titan blob file.
     """
 
     family: str
@@ -48,9 +49,9 @@ def lost_values(blobs: Mapping[BlobFileMeta, str]) -> Iterator[LostKeys]:
 
 
 def _make_readable(view: StoreSnapshot, name: str) -> None:
-    """If parts of a file have I/O errors, replace it with a copy that has zeros there.
+    """Replace a snapshot file that has I/O errors with a copy in which the bad pages are zeros.
 
-    Record checksums later detect the records that were in those parts.
+    The records in those pages are detected later, when their checksums do not match.
     """
     with FileReader(view.db_dir / name) as reader:
         if all(_readable(reader, at, _PIECE) for at in range(0, reader.size, _PIECE)):

@@ -47,7 +47,7 @@ _PIECE = 3 * FLUSH_BUFFER // 4
 
 
 class EncryptedSnapshot(StoreSnapshot):
-    """A snapshot of an encrypted store; its files must be opened with `ViewFiles`."""
+    """A snapshot of a store that is encrypted at rest; open its files with `SnapshotFiles`."""
 
     def __init__(
         self,
@@ -58,7 +58,11 @@ class EncryptedSnapshot(StoreSnapshot):
         point_in_time: bool = False,
         salvages: bool = False,
     ) -> None:
-        """Create the snapshot like PinnedView; also raise SourceError if keys are unavailable."""
+        """Take a snapshot of the encrypted store in `work_dir`.
+
+        The arguments and errors are those of StoreSnapshot. SourceError is also raised if the
+        encryption keys are unavailable.
+        """
         assert layout.at_rest is not None
         self._at_rest = layout.at_rest
         self._work_dir, self._is_cancelled = work_dir, is_cancelled
@@ -81,7 +85,10 @@ class EncryptedSnapshot(StoreSnapshot):
 
     @contextmanager
     def replaying(self) -> Iterator[Path]:
-        """Replay the WAL, yield the directory for further replay, then load the added files."""
+        """Replay the WAL, then yield the snapshot directory so that the caller can add SST files.
+
+        On exit, the encryption keys of the added files and the updated MANIFEST are loaded.
+        """
         if self.has_wal:
             self._flush()
         yield self.db_dir
@@ -144,7 +151,10 @@ class EncryptedSnapshot(StoreSnapshot):
             self._find_log_key(log)
 
     def _find_key(self, path: Path, name: str, what: str, *, is_plain: bool) -> None:
-        """Look up the key of the store file `path`, and record it under its snapshot `name`."""
+        """Look up the encryption key of the store file `path` and record it under `name`.
+
+        Raise CorruptionError if the file has no key and is not valid plaintext (`is_plain`).
+        """
         key = self._at_rest.key_of(path)
         if key is not None:
             self._keys[name] = key
@@ -152,7 +162,11 @@ class EncryptedSnapshot(StoreSnapshot):
             raise missing_entry_error(self._at_rest, path, what)
 
     def _find_log_key(self, log: OpenLog) -> None:
-        """Look up a WAL file's key and check that it decrypts, so it is not mistaken for empty."""
+        """Look up the encryption key of a WAL file and check that the key decrypts its first
+        record.
+
+        Without this check, a file that cannot be decrypted would be mistaken for an empty one.
+        """
         key = self._at_rest.key_of(log.path)
         head = read_file_chunks(log.descriptor, min(log.size, BLOCK_SIZE), key)
         begins = beginning(b"".join(head))

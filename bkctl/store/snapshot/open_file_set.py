@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 
 class NamedManifest:
-    """The MANIFEST named by a directory's CURRENT file, as of the call of `opened`.
+    """The current MANIFEST of a RocksDB or Titan directory, as named by its CURRENT file.
 
-    `key` is its encryption key, or None if it is not encrypted.
+    `opened` sets `size` and the encryption key `key`, which is None if the file is not encrypted.
     """
 
     def __init__(self, folder: Path, at_rest: AtRest | None) -> None:
@@ -100,11 +100,13 @@ def missing_entry_error(at_rest: AtRest, path: Path, what: str) -> CorruptionErr
 
 
 class HeldFiles:
-    """The files of one store directory that are held open, by name."""
+    """Keeps files of a store directory open, so that they stay readable if TiKV deletes them."""
 
     def __init__(self, folder: Path, *, salvages: bool) -> None:
-        """Start empty; with `salvages`, missing or wrong-sized files go to `lost` instead of
-        raising.
+        """Create an empty set of open files for the directory `folder`.
+
+        With `salvages`, a file that is missing or has the wrong size is recorded in `lost` instead
+        of causing an error.
         """
         self._folder, self._salvages = folder, salvages
         self._descriptors: dict[str, int] = {}
@@ -149,7 +151,12 @@ class BlobPins:
     def __init__(
         self, db_dir: Path, at_rest: AtRest | None, *, point_in_time: bool, salvages: bool
     ) -> None:
-        """Store the arguments; see PinnedView for `point_in_time` and HeldFiles for `salvages`."""
+        """Prepare to open the blob files of the store in `db_dir`.
+
+        With `point_in_time`, a truncated final record of Titan's MANIFEST is ignored. With
+        `salvages`, a blob file that is missing or has the wrong size is recorded in `lost` instead
+        of causing an error.
+        """
         self.folder = db_dir / FOLDER
         self._at_rest, self._point_in_time = at_rest, point_in_time
         self._manifest: NamedManifest | None = None

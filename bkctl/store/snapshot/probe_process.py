@@ -41,8 +41,9 @@ class StoreFacts(Struct, frozen=True):
 
 
 class _View(Struct, frozen=True):
-    """The fields common to all requests: the snapshot directory and the store's
-    path for messages.
+    """The base class of requests to the subprocess that queries a store snapshot.
+
+    `db_dir` is the snapshot directory. `source` is the store's path, which is shown in messages.
     """
 
     db_dir: Path

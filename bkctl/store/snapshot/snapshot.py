@@ -1,5 +1,4 @@
-"""Create a consistent snapshot of a possibly running store, so that all workers read the same
-files.
+"""Create a consistent snapshot of a possibly running store, for all workers to read.
 
 Nothing is created, changed, locked or renamed in the store. The snapshot is a private directory:
 
@@ -276,7 +275,10 @@ class StoreSnapshot:
         return logs
 
     def _lineage(self) -> Lineage:
-        """Return the store's state before WAL replay, from which a later backup detects changes."""
+        """Return the database state that a later incremental backup uses to detect changes.
+
+        The state is that of the store before the WAL is replayed.
+        """
         state, edits = self.state, self.state.edits
         files = [file for file in state.live_files if file.family == FAMILY]
         return Lineage(

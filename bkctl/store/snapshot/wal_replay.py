@@ -66,8 +66,9 @@ class LogFlusher:
 
 
 def flush_logs_in_process(db_dir: Path, source: Path) -> None:
-    """Replay the WAL in `db_dir` in the current process, which RocksDB may
-    crash; see LogFlusher.
+    """Replay the WAL files in `db_dir` into SST files, without starting a subprocess.
+
+    A corrupt WAL can crash RocksDB, and with it the calling process.
     """
     _flush(db_dir, source)
 

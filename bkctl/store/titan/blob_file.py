@@ -59,8 +59,9 @@ class BlobFile:
     """
 
     def __init__(self, reader: SstSource, name: str) -> None:
-        """Validate the header and footer and load the dictionary; raise
-        CorruptionError if invalid.
+        """Validate the blob file's header and footer, and load its compression dictionary.
+
+        Raise CorruptionError if any of them is invalid.
         """
         self.name = name
         self._reader = reader
@@ -71,8 +72,8 @@ class BlobFile:
             metaindex = self._metaindex()
             if (metaindex is not None) != bool(flags & HAS_DICTIONARY):
                 raise CorruptionError(
-                    "the blob file's header and footer disagree on whether it has a "
-                    "compression dictionary"
+                    "the Titan blob file is corrupt: its header and footer disagree on whether "
+                    "it has a compression dictionary"
                 )
         dictionary = b"" if metaindex is None else self._dictionary(metaindex)
         self._codec = Decompressor(_COMPRESSION_FORMAT, dictionary)
@@ -99,16 +100,28 @@ class BlobFile:
                 record = stretch[at : at + size]
                 if size < RECORD_HEADER_SIZE:
                     raise self.damage(
-                        offset, f"a blob record of {size} bytes is too short to be valid"
+                        offset,
+                        (
+                            f"the Titan blob file is corrupt: a blob record of {size} bytes "
+                            "is too short to be valid"
+                        ),
                     )
                 checksum, length = _RECORD_HEAD.unpack_from(record)
                 if crc32c(record[4:]) != checksum:
                     raise self.damage(
-                        offset, "the blob record's checksum does not match its content"
+                        offset,
+                        (
+                            "the blob record's checksum does not match its content, so the Titan "
+                            "blob file is corrupt"
+                        ),
                     )
                 if length != size - RECORD_HEADER_SIZE:
                     raise self.damage(
-                        offset, "the blob record's size differs from the size in its blob index"
+                        offset,
+                        (
+                            "the Titan data is corrupt: the blob record's size differs from "
+                            "the size in its blob index"
+                        ),
                     )
                 records.append(record)
             first = last
@@ -133,10 +146,16 @@ class BlobFile:
             plain, start = self._codec.decompress(codec, payload, MAX_RECORD_SIZE), 0
         prefix = encode_uvarint(len(key)) + key
         if not plain.startswith(prefix, start):
-            raise CorruptionError(f"the blob record does not belong to key {key.hex().upper()}")
+            raise CorruptionError(
+                f"the blob record does not belong to key {key.hex().upper()}: the Titan blob file "
+                "or the reference to it is corrupt"
+            )
         length, pos = decode_uvarint(plain, start + len(prefix))
         if pos + length != len(plain):
-            raise CorruptionError("the blob record's key and value lengths do not match its size")
+            raise CorruptionError(
+                "the Titan blob file is corrupt: the blob record's key and value lengths do "
+                "not match its size"
+            )
         return plain[pos:]
 
     def damage(self, offset: int, what: str) -> CorruptionError:
@@ -147,11 +166,13 @@ class BlobFile:
         if start < self._start or end > self._end:
             raise CorruptionError(
                 f"a blob record ending at offset {end} is outside of the file's records, which "
-                f"span offsets {self._start} to {self._end}"
+                f"span offsets {self._start} to {self._end}: the Titan blob file or the reference "
+                "to it is corrupt"
             )
         if largest > MAX_RECORD_SIZE:
             raise CorruptionError(
-                f"a blob record of {largest} bytes is over the limit of {MAX_RECORD_SIZE} bytes"
+                f"a blob record of {largest} bytes is over the limit of {MAX_RECORD_SIZE} bytes: "
+                "the value is too large for bkctl, or the reference to it is corrupt"
             )
 
     def _header(self) -> tuple[int, int]:
@@ -171,15 +192,22 @@ class BlobFile:
             )
         flags = int.from_bytes(head[8:12], "little") if version > 1 else 0
         if flags & ~HAS_DICTIONARY:
-            raise CorruptionError(f"the blob file header has unknown flags {flags:#x}")
+            raise CorruptionError(
+                "the file is corrupt or from a newer Titan: the blob file header has unknown "
+                f"flags {flags:#x}"
+            )
         return flags, size
 
     def _metaindex(self) -> BlockHandle | None:
         footer = self._read(self._end, FOOTER_SIZE)
         if int.from_bytes(footer[-12:-4], "little") != FOOTER_MAGIC:
-            raise CorruptionError("the blob file's footer does not have Titan's magic number")
+            raise CorruptionError(
+                "the file is corrupt: the blob file's footer does not have Titan's magic number"
+            )
         if crc32c(footer[:-4]) != int.from_bytes(footer[-4:], "little"):
-            raise CorruptionError("the blob file footer's checksum does not match its content")
+            raise CorruptionError(
+                "the file is corrupt: the blob file footer's checksum does not match its content"
+            )
         handle, _ = decode_handle(footer[:_HANDLE_SIZE], 0)
         return handle if handle.size else None
 
@@ -192,8 +220,8 @@ class BlobFile:
             }
             if DICTIONARY not in handles:
                 raise CorruptionError(
-                    f"the blob file's metaindex does not name {DICTIONARY}, its compression "
-                    "dictionary"
+                    f"the file is corrupt: the blob file's metaindex does not name {DICTIONARY}, "
+                    "its compression dictionary"
                 )
         with located(self.name, handles[DICTIONARY].offset):
             return self._block(handles[DICTIONARY])
@@ -201,15 +229,18 @@ class BlobFile:
     def _block(self, handle: BlockHandle) -> bytes:
         if handle.end > self._end or handle.size > MAX_META_BLOCK_SIZE:
             raise CorruptionError(
-                f"a metadata block of {handle.size} bytes does not fit in the blob file"
+                f"the file is corrupt: a metadata block of {handle.size} bytes does not fit in "
+                "the blob file"
             )
         stored = self._read(handle.offset, handle.size + BLOCK_TRAILER_SIZE)
         if masked_crc32c(stored[:-4]) != int.from_bytes(stored[-4:], "little"):
-            raise CorruptionError("the block's checksum does not match its content")
+            raise CorruptionError(
+                "the Titan blob file is corrupt: the block's checksum does not match its content"
+            )
         if stored[-5] != NONE:
             raise CorruptionError(
-                f"a metadata block of the blob file has compression type {stored[-5]}, but "
-                "must be uncompressed"
+                "the file is corrupt: a metadata block of the blob file has compression type "
+                f"{stored[-5]}, but must be uncompressed"
             )
         return stored[:-BLOCK_TRAILER_SIZE]
 

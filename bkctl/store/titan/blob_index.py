@@ -46,7 +46,10 @@ class BlobIndexes(Struct, frozen=True):
         is_known &= pos == starts + values.lengths
         if not is_known.all():
             damaged = values[int(is_known.argmin())]
-            raise CorruptionError(f"a Titan blob index cannot be read: {damaged.hex():.80}")
+            raise CorruptionError(
+                f"a Titan blob index cannot be read: {damaged.hex():.80} (hex) is not a valid "
+                "reference to a blob file, so the store is corrupt"
+            )
         return cls(files, offsets, sizes)
 
     def __len__(self) -> int:

@@ -33,7 +33,10 @@ _Read = tuple[BlobFile, int, bytes]
 
 
 class Blobs:
-    """Reads values from the blob files in `folder`, on demand; messages show the path `shown`."""
+    """Reads values from the Titan blob files in `folder`, opening each file when it is needed.
+
+    Error messages name the directory `shown` instead of `folder`.
+    """
 
     def __init__(
         self, folder: Path, shown: Path, opened: Callable[[Path], FileReader] = FileReader
@@ -59,10 +62,11 @@ class Blobs:
     def resolve(
         self, keys: ByteStrings, stored: StoredValues, limit: int = _FETCH_BYTES
     ) -> ByteStrings:
-        """Return the values of the leading `keys` that fit in about `limit` bytes (at least one).
+        """Return the values of `keys`, replacing each blob index in `stored` with the blob's data.
 
-        Blob indexes in `stored` are replaced by their values. Raise CorruptionError, naming the
-        file and offset, if an index does not point to a valid record of its key, or StorageError.
+        The result is limited to about `limit` bytes, so it may cover only the first few keys, but
+        always at least one. Raise CorruptionError if a blob index does not point to a valid record
+        of its key, and StorageError on I/O errors.
         """
         if stored.is_blob is None:
             return stored.strings
@@ -95,10 +99,11 @@ class Blobs:
         return joined.take(places)
 
     def _fetch(self, keys: ByteStrings, indexes: ByteStrings, room: list[int]) -> list[bytes]:
-        """Fetch blob values in order, stopping when the total up to value `i` would exceed
-        `room[i]`.
+        """Read the values that the blob `indexes` point to, in order, until a size limit is
+        reached.
 
-        The first value is always returned.
+        Value `i` is returned only if the total size including it is at most `room[i]`. The first
+        value is always returned.
         """
         places = self._parse(keys, indexes)
         limit = int(max(room[0], 1) / self._growth)

@@ -59,7 +59,8 @@ def with_marked_indexes(batch: bytes) -> bytes | None:
     for place in places:
         if marked[place] != IN_FILES:
             raise CorruptionError(
-                f"a blob index in the write-ahead log has the unknown type {marked[place]}"
+                "the WAL file is corrupt or from a newer Titan: a blob index in the write-ahead "
+                f"log has the unknown type {marked[place]}"
             )
         marked[place] = IN_LOGS
     return bytes(marked)

@@ -133,6 +133,8 @@ def _added_file(record: bytes, tag: int, pos: int) -> tuple[tuple[int, int, byte
         for i in range(2):
             length, pos = decode_uvarint(record, pos)
             if pos + length > len(record):
-                raise CorruptionError("a version edit in Titan's MANIFEST is truncated")
+                raise CorruptionError(
+                    "the file is corrupt: a version edit in Titan's MANIFEST is truncated"
+                )
             keys[i], pos = record[pos : pos + length], pos + length
     return (numbers[0], numbers[1], keys[0], keys[1]), pos

@@ -8,7 +8,11 @@ from bkctl.codec.strings import I64, ByteStrings, Mask
 
 
 class StoredValues(Struct):
-    """A batch of stored values; `is_blob` marks the blob indexes, and is None if there are none."""
+    """A batch of values as stored in SST files, where some may be Titan blob indexes.
+
+    A blob index is a reference to a value in a blob file. `is_blob` marks those entries, and is
+    None if the batch has none.
+    """
 
     strings: ByteStrings
     is_blob: Mask | None = None
