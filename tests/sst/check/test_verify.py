@@ -226,7 +226,7 @@ def test_an_empty_block_is_damage() -> None:
     handle = builder.add(encode_block([]))
     index = [(internal(b"a"), varints(handle.offset, handle.size))]
     damages = verify(builder.finish(index, builder.properties([[]], len(builder.out))))
-    assert [d.what for d in damages] == ["the data block holds no records"]
+    assert [d.what for d in damages] == ["the SST file is corrupt: the data block holds no records"]
 
 
 def test_a_wrong_first_key_in_the_index_is_damage() -> None:
@@ -236,7 +236,7 @@ def test_a_wrong_first_key_in_the_index_is_damage() -> None:
     properties = builder.properties([SOUND], len(builder.out))
     damages = verify(builder.finish([(SOUND[-1][0], value)], properties))
     assert [d.what for d in damages] == [
-        "the data block's first key differs from the first key in the index"
+        "the SST file is corrupt: the data block's first key differs from the first key in the index"
     ]
 
 
@@ -255,7 +255,7 @@ def test_bytes_of_no_block_are_damage() -> None:
     builder.out += b"gap"
     index = [(SOUND[-1][0], varints(handle.offset, handle.size))]
     damages = verify(builder.finish(index, properties))
-    assert [d.what for d in damages] == ["3 bytes of the SST file belong to no block"]
+    assert [d.what for d in damages] == ["3 bytes of the SST file belong to no block; it may be corrupt"]
     data = TableBuilder().build([SOUND])
     assert any(
         "5 bytes of the SST file belong" in d.what
