@@ -50,7 +50,7 @@ class _PersistentExecutor(LocalExecutor):
     """An executor that keeps its workers after a run, because some ranges may be repeated."""
 
     def dismiss(self) -> None:
-        """Keep the workers running."""
+        """Do nothing, so that the workers stay available for another pass of the export."""
 
 
 @contextlib.contextmanager
@@ -61,7 +61,7 @@ def export_workers(count: int) -> Iterator[LocalExecutor]:
 
 
 def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
-    """Return the report of a dry run, with estimated table sizes and without row counts."""
+    """Return the report for a dry run of an export: the tables and their estimated sizes."""
     sizes: dict[str, int] = {}
     pairs = "" if contents.tables.pairs is None else contents.tables.pairs.stem
     for brange in contents.ranges:
@@ -97,10 +97,11 @@ def export(
     is_cancelled: Callable[[], bool] = lambda: False,
     notify: Callable[[str], None] = lambda message: None,
 ) -> ExportReport:
-    """Export `contents` with the workers of `executor`, stop them, and return the report.
+    """Write the tables in `contents` to files in `destination`, and return the export's report.
 
-    An incomplete export has no `metadata` file and can be resumed. Raise UsageError if the
-    directory is already in use, and StorageError if the storage fails.
+    The workers of `executor` write the files, and are stopped afterwards. An incomplete export has
+    no `metadata` file and can be resumed. Raise UsageError if the directory is already in use, and
+    StorageError if the storage fails.
     """
     started_at = time.time()
     settings = {**request.settings(), **contents.settings}
@@ -137,7 +138,7 @@ class _ExportRun:
     def run_until_types_fit(
         self, executor: LocalExecutor, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
-        """Export all ranges, repeating tables that need wider column types.
+        """Export all key ranges, and export a table again if a column needs a wider Parquet type.
 
         Return the result of the last pass and the files of all passes.
         """
@@ -199,13 +200,13 @@ def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: 
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
-    """Return a range number higher than those in the names of the existing files."""
+    """Return the first key range number that is above those in the exported files' names."""
     numbers = (int(found[1]) for file in files if (found := _NUMBER.search(file.name)))
     return max(numbers, default=-1) + 1
 
 
 def _too_narrow(result: RunResult) -> Wide:
-    """Return the columns that failed ranges reported as needing a wider type, by table ID."""
+    """Map each table ID to the IDs of the columns whose values did not fit their Parquet type."""
     found: dict[int, set[int]] = {}
     for failure in result.failures:
         if failure.kind == TooNarrowColumnError.kind and not result.cancelled:
@@ -297,7 +298,10 @@ def _finish(
     report: ExportReport,
     started_at: float,
 ) -> ExportReport:
-    """Write the schema files, load scripts and lists of skipped data, and `metadata` last."""
+    """Complete an export: write its schema files, load scripts and lists of skipped data.
+
+    The file `metadata`, which marks the export as complete, is written last.
+    """
     if destination.storage.discards:
         return report
     named = [file.name for file in files if file.cf != DAMAGED]
@@ -320,7 +324,10 @@ def _finish(
 
 
 def _metadata(report: ExportReport, started_at: float) -> str:
-    """Return the `metadata` file in Dumpling's format, with the snapshot's TSO as the position."""
+    """Return the text of the export's `metadata` file, in Dumpling's format.
+
+    The export timestamp takes the place of the binlog position.
+    """
     started, finished = (
         time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(each)) for each in (started_at, time.time())
     )

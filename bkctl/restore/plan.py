@@ -35,16 +35,21 @@ DEFAULT_JOBS = 4
 
 
 class RestoreRequest(Struct, frozen=True):
-    """The settings of a restore. The backup is `name`, the newest that ends by `at`, or the newest.
+    """The options of a restore: which backup to restore, which of its keys, and where to.
 
-    `target` must be missing or empty; with `update` it may also be the result of an earlier restore
-    of the same chain. `start_key` and `end_key` are raw user keys, empty for no limit. `jobs` files
-    are fetched concurrently. Without `verify`, the files are not checked. `cipher` decrypts
-    encrypted files. `allow_gaps` restores the complete key ranges of a chain that has gaps.
-    `rate_limit` limits the bytes per second that are read from the storage. `tables` limits the
-    restore to the rows and indexes of those tables. `store_id` selects the store if the repository
-    has backups of several. `partial` permits a backup of a corrupt store, in which keys are
-    missing.
+    The backup is the one called `name`, or the newest that ends at or before the timestamp `at`.
+    Without either, it is the newest backup. `store_id` selects the store if the repository has
+    backups of several stores.
+
+    The directory `target` must be missing or empty. With `update`, it may also hold an earlier
+    restore of the same backup chain.
+
+    `start_key` and `end_key` are raw user keys, empty for no limit. `tables` limits the restore to
+    the rows and indexes of those tables. `allow_gaps` restores the complete key ranges of a chain
+    that has gaps. `partial` permits a backup of a corrupt store, in which keys are missing.
+
+    `jobs` files are fetched concurrently, at no more than `rate_limit` bytes per second in total.
+    The files are checked only if `verify` is set. `cipher` decrypts encrypted files.
     """
 
     storage: StorageSpec
@@ -154,7 +159,10 @@ def make_restore_plan(request: RestoreRequest, storage: Storage) -> RestorePlan:
 
 
 def _keys_of_tables(storage: Storage, request: RestoreRequest, chain: LoadedChain) -> KeySet:
-    """Return the keys of the requested tables, matched by their names at the end of the chain."""
+    """Return the key ranges of the tables that `--filter` selects.
+
+    Tables are matched by the names that they have in the newest backup of the chain.
+    """
     assert request.tables is not None
     layers = [
         (BackupSnapshot(each.backup_dir, each.meta.files, request.cipher), keys)

@@ -54,11 +54,10 @@ class SstValidator:
     def validate_files(
         self, fetched: Iterable[ReadyFile], on_done: Callable[[PlannedFile], None]
     ) -> list[ReadyFile]:
-        """Validate files as they are fetched, and return them in order, corrupt ones with a
-        finding.
+        """Validate SST files in worker processes as they are fetched, and return them in order.
 
-        `on_done` is called for each finished file. Raise WorkerDiedError if a file cannot be
-        checked.
+        A corrupt file is returned with its `finding` set. `on_done` is called for each finished
+        file. Raise WorkerDiedError if a file cannot be checked.
         """
         ready: list[ReadyFile] = []
         # Files that come in quick succession go to a worker together.
@@ -111,10 +110,10 @@ class ValidatingStoreBuilder(SstValidator):
         self._builder.__exit__(*error)
 
     def build(self, ready: Sequence[ReadyFile], db_dir: Path) -> tuple[Finding, ...]:
-        """Ingest the files into a new store, oldest backup first; return findings for corrupt
-        files.
+        """Create a RocksDB store in `db_dir`, and ingest the SST files, oldest backup first.
 
-        Raise StorageError if the store cannot be written, and WorkerDiedError if the builder dies.
+        Return a finding for each corrupt file, or an empty tuple on success. Raise StorageError if
+        the store cannot be written, and WorkerDiedError if the builder subprocess dies.
         """
         families = sorted({file.planned.family for file in ready})
         try:
@@ -176,7 +175,11 @@ class CheckFiles(Struct, frozen=True):
 
 
 class Unsound(Struct, frozen=True):
-    """A file that failed validation: `what` describes corruption, `error` a failure to check it."""
+    """A worker's report that a fetched SST file did not pass validation.
+
+    If the file is corrupt, `what` describes the corruption. If it could not be checked at all,
+    `error` gives the reason.
+    """
 
     file: FetchedFile
     what: str = ""
@@ -184,7 +187,7 @@ class Unsound(Struct, frozen=True):
 
 
 def run_check(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a CheckFiles job in a worker, and emit an Unsound for each file that fails."""
+    """Validate the SST files of a CheckFiles job in a worker, and report failures to `emit`."""
 
     def advance(size: int) -> None:
         if cancelled():

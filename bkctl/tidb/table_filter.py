@@ -29,7 +29,10 @@ _PLAIN = re.compile(r"[0-9a-zA-Z$_]|[^\x00-\x7f]")
 
 
 class _Rule(Struct, frozen=True):
-    """A filter rule: tables that match both patterns are included if `takes`, else excluded."""
+    """One table filter rule, with a pattern for the database name and one for the table name.
+
+    A table that matches both is included if `takes` is True, and excluded otherwise.
+    """
 
     database: re.Pattern[str]
     table: re.Pattern[str]
@@ -84,7 +87,7 @@ def _from_file(path: Path) -> list[_Rule]:
 
 
 def _parse(text: str, where: str) -> list[_Rule]:
-    """Return a list with the rule on this line, or [] for a blank line or a comment."""
+    """Parse one line of a table filter into a list with its rule; a comment gives []."""
     if not text or text.startswith("#"):
         return []
     takes = not text.startswith("!")
@@ -94,7 +97,9 @@ def _parse(text: str, where: str) -> list[_Rule]:
         raise UsageError(f"{where}: a dot is missing between database and table; write db.table")
     table, rest = _pattern(rest[1:], where)
     if rest:
-        raise UsageError(f"{where}: {rest!a} is left over after the table name")
+        raise UsageError(
+            f"{where}: {rest!a} is left over after the table name; write the rule as db.table"
+        )
     return [_Rule(database, table, takes)]
 
 
@@ -127,19 +132,25 @@ def _wildcards(text: str, where: str) -> tuple[re.Pattern[str], str]:
 
 
 def _character(text: str, at: int, where: str) -> tuple[str, int]:
-    """Translate the character or class at `at` to a regex; return it and the next offset."""
+    """Translate the character, wildcard or `[...]` class at offset `at` of a filter pattern.
+
+    Return the equivalent regular expression and the offset that follows it.
+    """
     character = text[at]
     if character in "*?":
         return ".*" if character == "*" else ".", at + 1
     if character == "\\":
         escaped = text[at + 1 : at + 2]
         if not escaped or re.match("[0-9a-zA-Z]", escaped):
-            raise UsageError(f"{where}: a backslash must be followed by a special character")
+            raise UsageError(
+                f"{where}: a backslash must be followed by a special character, not by a "
+                "letter or digit"
+            )
         return re.escape(escaped), at + 2
     if character == "[":
         match = _CLASS.match(text, at)
         if match is None:
-            raise UsageError(f"{where}: the character class has no closing ]")
+            raise UsageError(f"{where}: the character class has no closing ]; write it like [a-z]")
         # Escape the characters that Python, unlike Go, treats as set operators in a class.
         inside = re.sub(r"\\.|[\[&~|^]", lambda found: f"\\{found[0][-1]}", match[2])
         return f"[{'^' if match[1] else ''}{inside}]", match.end()
@@ -154,4 +165,4 @@ def _compiled(pattern: str, where: str) -> re.Pattern[str]:
     try:
         return re.compile(pattern, re.IGNORECASE)
     except re.error as e:
-        raise UsageError(f"{where}: invalid pattern: {e}") from None
+        raise UsageError(f"{where}: invalid pattern for a database or table name: {e}") from None

@@ -44,9 +44,9 @@ _WRITTEN = re.compile(
 
 
 class TablePart(Struct, frozen=True):
-    """The rows or one index of a table or partition; an SST file from br covers at most one.
+    """Identifies either the rows or one index of a table or partition.
 
-    `index_id` is None for the rows.
+    `index_id` is None for the rows. An SST file written by br never spans two of these.
     """
 
     table_id: int
@@ -89,7 +89,10 @@ def table_of(raw_key: bytes) -> int | None:
 
 
 def row_of(raw_key: bytes) -> tuple[int, bytes] | None:
-    """Return the table or partition ID and the handle of a row key, or None for other keys."""
+    """Split a TiDB row key into its table or partition ID and its encoded row ID or primary key.
+
+    Return None if the key is not a row key.
+    """
     part = part_of(raw_key)
     is_row = part is not None and part.index_id is None and len(raw_key) > RECORD_SIZE
     if part is None or not is_row or not 0 < part.table_id < MAX_TABLE_ID:
@@ -98,9 +101,10 @@ def row_of(raw_key: bytes) -> tuple[int, bytes] | None:
 
 
 def parse_written(text: str) -> bytes | None:
-    """Parse a key written as `t100`, `t100_r-625` or `t100_i2_0380…`; return None if invalid.
+    """Convert a key in readable form (`t100`, `t100_r-625`, `t100_i2_0380…`) to a raw user key.
 
-    The suffix `_end` denotes the upper bound of all keys with the preceding prefix.
+    Return None if the text is not in that form. The suffix `_end` denotes the upper bound of all
+    keys with the preceding prefix.
     """
     match = _WRITTEN.fullmatch(text)
     if match is None:
@@ -117,22 +121,29 @@ def parse_written(text: str) -> bytes | None:
 
 
 def hash_range(key: bytes, first: bytes = b"", end: bytes = b"") -> tuple[bytes, bytes]:
-    """Return the raw key range of the fields `[first, end)` of a meta hash; empty is unbounded."""
+    """Return the raw user key range that stores the fields of the TiDB meta hash named `key`.
+
+    `first` and `end` limit the range to the fields in `[first, end)`. An empty one sets no limit.
+    """
     prefix = META + encode(key) + _HASH_FIELD
     return prefix + encode(first), prefix + encode(end) if end else prefix[:-1] + b"i"
 
 
 def string_key(key: bytes) -> bytes:
-    """Return the raw user key of a meta string, such as NextGlobalID."""
+    """Return the raw user key under which TiDB stores a single meta value, such as NextGlobalID."""
     return META + encode(key) + _STRING
 
 
 def field_of(raw_key: bytes, key: bytes) -> bytes:
-    """Return the field name in a raw key of the meta hash `key`, or raise CorruptionError."""
+    """Extract the field name from `raw_key`, an entry of the TiDB meta hash named `key`.
+
+    Raise CorruptionError if the entry does not belong to that hash.
+    """
     prefix = META + encode(key) + _HASH_FIELD
     if not raw_key.startswith(prefix):
         raise CorruptionError(
-            f"{raw_key.hex().upper()} is not a field of the TiDB meta hash {key!r}"
+            f"TiDB's metadata is corrupt: {raw_key.hex().upper()} is not a field of the TiDB meta "
+            f"hash {key!r}"
         )
     return decode(raw_key[len(prefix) :])
 

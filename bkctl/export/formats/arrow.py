@@ -46,9 +46,10 @@ class TooNarrowError(BkctlError):
 def to_arrow_arrays(
     rows: RowBatch, columns: Iterable[Column], wide: frozenset[int]
 ) -> list[pa.Array]:
-    """Convert the columns of a row batch to Arrow arrays, widening those with IDs in `wide`.
+    """Convert the columns of a batch of table rows to Arrow arrays.
 
-    Raise TooNarrowError with the IDs of all other columns that need widening.
+    The columns whose IDs are in `wide` get a more permissive type, such as text for a date. Raise
+    TooNarrowError with the IDs of any other columns whose values do not fit their type.
     """
     arrays, narrow = [], []
     for column in columns:
@@ -62,7 +63,11 @@ def to_arrow_arrays(
 
 
 def type_of(column: Column, *, is_wide: bool = False) -> pa.DataType:
-    """Return the Arrow type for a column, or its widened type if `is_wide` is set."""
+    """Return the Arrow type in which a TiDB column is exported.
+
+    With `is_wide`, return the fallback type for unusual values: text for dates, bytes for text, and
+    64 bits for integers.
+    """
     kind = column.type.kind
     if kind in _WHOLE:
         if is_wide:
@@ -95,7 +100,11 @@ def is_bytes(column: Column) -> bool:
 
 
 def array_of(column: Column, cells: ColumnCells, *, is_wide: bool = False) -> pa.Array:
-    """Convert a column's values to an Arrow array; raise TooNarrowError if it needs widening."""
+    """Convert the values of a TiDB column to an Arrow array.
+
+    Raise TooNarrowError if a value, such as the date 0000-00-00, does not fit the usual Arrow type.
+    `is_wide` selects a fallback type that holds such values.
+    """
     kind, values, is_null = column.type.kind, cells.values, cells.is_null
     wanted = type_of(column, is_wide=is_wide)
     mask = is_null if is_null.any() else None

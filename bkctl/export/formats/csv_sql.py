@@ -46,7 +46,10 @@ Zone = Callable[[kinds.Moments], kinds.Moments]
 
 
 class TextRows(ABC):
-    """Formats a table's rows as text; `is_random` means that it has an AUTO_RANDOM column."""
+    """The base class for formatting a table's rows as CSV or SQL text.
+
+    `is_random` means that the table has an AUTO_RANDOM column.
+    """
 
     def __init__(
         self,
@@ -147,7 +150,10 @@ class SqlRows(TextRows):
         yield _set_sql_mode(SQL_MODE).encode()
 
     def _statements(self, joined: pa.Array) -> Iterator[memoryview | bytes]:
-        """Yield INSERT statements for rows that each end with a comma and a newline."""
+        """Group formatted rows into INSERT statements of about one megabyte, and yield their bytes.
+
+        Each row in `joined` must end with a comma and a newline.
+        """
         names = ",".join(quoted(each.name.text) for each in self._columns)
         prefix = f"INSERT INTO {quoted(self._table)} ({names}) VALUES\n".encode()
         ends = np.frombuffer(joined.buffers()[1], np.int32)[joined.offset :][: len(joined) + 1]
@@ -161,7 +167,10 @@ class SqlRows(TextRows):
             first = last
 
     def _literals(self, column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
-        """Return the SQL literals of a column, in pieces that are to be joined row by row."""
+        """Format a column's values as SQL literals.
+
+        The result is a list of fragments, such as quotes and texts, to concatenate for each row.
+        """
         if column.type.kind in kinds.NUMBERS:
             texts = self._texts(column, cells)
             return [texts.fill_null(b"NULL") if texts.null_count else texts]
@@ -210,9 +219,10 @@ class SqlRows(TextRows):
 
 
 def session_settings(time_zone: str, *, is_random: bool) -> str:
-    """Return the statements that prepare a session to store rows unchanged.
+    """Return the SET statements that make a server load exported rows without altering values.
 
-    `time_zone` is a valid zone name or offset; `is_random` says that the table has AUTO_RANDOM.
+    `time_zone` is a valid zone name or offset. `is_random` means that the table has an AUTO_RANDOM
+    column.
     """
     allowing = f"{for_tidb('SET allow_auto_random_explicit_insert=1')};\n"
     return (
@@ -229,7 +239,7 @@ def _set_sql_mode(mode: str) -> str:
 
 
 def _is_invalid_enum(cells: ColumnCells) -> Mask:
-    """Return which cells have the index 0, which a server stores for a name it does not know."""
+    """Return a mask of the ENUM values with index 0, which stands for an invalid member."""
     is_invalid: Mask = (kinds.unsigned(cells.values) == 0) & ~cells.is_null
     return is_invalid
 
@@ -240,7 +250,10 @@ def _hexadecimal(column: Column, cells: ColumnCells) -> list[pa.Array | bytes]:
 
 
 def _enclosed(texts: pa.Array, before: bytes, after: bytes, null: bytes) -> list[pa.Array | bytes]:
-    """Return pieces that, joined per row, put each string in quotes and write NULL as `null`."""
+    """Enclose each string in `before` and `after`, and replace each NULL with `null`.
+
+    The result is a list of fragments to concatenate for each row.
+    """
     if not texts.null_count:
         return [before, texts, after]
     enclosed = pc.binary_join_element_wise(before, texts, after, b"")
@@ -260,7 +273,7 @@ def _escaped(texts: pa.Array, escapes: Sequence[tuple[bytes, bytes]]) -> pa.Arra
 
 
 def _concatenate(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
-    """Concatenate the pieces row by row into one string per row."""
+    """Concatenate Arrow arrays and constant bytes element by element into `count` strings."""
     merged: list[pa.Array | bytes] = []
     for piece in pieces:
         if isinstance(piece, bytes) and merged and isinstance(merged[-1], bytes):

@@ -39,12 +39,15 @@ def for_mariadb(sql: str) -> str:
 
 
 def fits_in_comment(sql: str) -> bool:
-    """Return whether `sql` can be put in a comment: no quoted name in it has a comment mark."""
+    """Return whether `sql` is safe inside an SQL comment: no quoted name in it has `/*` or `*/`."""
     return not _has_comment_mark(_with_safe_strings(sql))
 
 
 def with_client_safe_comments(statement: str) -> str:
-    """Return `statement` with each of TiDB's own comments in the form that clients keep."""
+    """Rewrite the `/*T! … */` comments in a statement as `/*!99999 … */`.
+
+    Some mysql clients strip the first form, but all of them send the second to the server.
+    """
 
     def rewrite(found: re.Match[str]) -> str:
         return found[0] if found["body"] is None else for_tidb(found["body"].strip())
@@ -62,7 +65,7 @@ def _commented(opening: str, sql: str) -> str:
 
 
 def _with_safe_strings(sql: str) -> str:
-    """Return `sql` with a backslash inside each comment mark that is part of a string literal."""
+    """Break up each `/*` and `*/` in the string literals of `sql` with a backslash."""
 
     def escape(found: re.Match[str]) -> str:
         if found[0].startswith("`"):

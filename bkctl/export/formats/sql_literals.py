@@ -1,4 +1,4 @@
-"""SQL literals for the values whose displayed text would be stored as a different value."""
+"""Helps to write SQL literals for values that would change if they were loaded as plain text."""
 
 from __future__ import annotations
 
@@ -21,9 +21,11 @@ def holds_unchecked_bytes(column: Column) -> bool:
 
 
 def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
-    """Return the SQL before and after a JSON literal that restores the types of its values.
+    """Return the SQL to put before and after a JSON literal so that its values keep their types.
 
-    It is in comments, because Lightning reads only literals and MariaDB stores JSON as text.
+    JSON text shows dates, times and binary values as strings, so the SQL sets them again with
+    JSON_REPLACE. The call is in comments that only TiDB runs, because Lightning reads only literals
+    and MariaDB stores JSON as text.
     """
     if not typed:
         return b"", b""

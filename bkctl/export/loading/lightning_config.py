@@ -24,7 +24,7 @@ _PATTERN_SPECIAL = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
 def lightning_config(request: ExportRequest, tables: Iterable[ExportedTable]) -> str:
-    """Return the configuration for the data files of `tables`."""
+    """Return the text of the TiDB Lightning configuration that imports the exported `tables`."""
     return (
         "# Settings for TiDB Lightning. Create the schema first: bash load.sh --schema-only\n"
         "[tidb]\n"

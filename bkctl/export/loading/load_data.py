@@ -20,7 +20,7 @@ _UTF8_KINDS = kinds.TEXTS | {kinds.ENUM, kinds.SET, kinds.JSON, kinds.VECTOR}
 
 
 def load_data_statement(table: ExportedTable, path: str, *, is_tidb: bool) -> str:
-    """Return the statement that loads the client's file `path` into `table`."""
+    """Return the LOAD DATA LOCAL statement that loads the exported CSV file `path` into `table`."""
     columns = data_columns(table.model)
     targets, assignments = [], []
     for number, column in enumerate(columns, 1):

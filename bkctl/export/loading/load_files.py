@@ -15,7 +15,10 @@ from bkctl.repository.backupmeta.meta import BackupFile
 def load_files(
     request: ExportRequest, schemas: SchemaFiles, files: Iterable[BackupFile]
 ) -> dict[str, str]:
-    """Return the text of each file by its name; a Parquet export has none of them."""
+    """Generate `load.sh` and `lightning.toml` for an export, and return their contents by name.
+
+    Return an empty dictionary for a Parquet export, which has neither file.
+    """
     if request.file_format == "parquet":
         return {}
     by_stem: dict[str, list[BackupFile]] = {}

@@ -141,7 +141,10 @@ fi
 def load_script(
     request: ExportRequest, schemas: SchemaFiles, files: Mapping[str, Sequence[BackupFile]]
 ) -> str:
-    """Return the script; `files` maps the stem of each table to its data files."""
+    """Return the text of `load.sh`, the script that loads an export into a database server.
+
+    `files` maps the file name prefix of each table to the table's data files.
+    """
     lines = []
     if any(table.model.constraints for table in schemas.tables):
         lines.append("require_check_constraints")
@@ -160,7 +163,7 @@ def _create(table: ExportedTable, file: str) -> str:
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:
-    """Return a command list that stops at the first failure, and honors --table."""
+    """Join shell commands so that they run only if `--table` selects the table, until one fails."""
     return " &&\n  ".join((_command("wanted", table.shown_name), *commands))
 
 
@@ -199,7 +202,7 @@ def _csv_statements(table: ExportedTable, time_zone: str, *, is_tidb: bool) -> s
 
 
 def _count_query(table: ExportedTable) -> str:
-    """Return the query for the number of rows, and the number of ENUM error values in them."""
+    """Return the query that counts a loaded table's rows and its invalid (index 0) ENUM values."""
     invalid = [
         f"COUNT(IF({quoted(column.name.text)} + 0 = 0, 1, NULL))"
         for column in data_columns(table.model)
@@ -220,7 +223,7 @@ _UNCONVERTED = "the bytes are loaded as TiDB stored them, and are not converted 
 
 
 def _warnings(request: ExportRequest, table: ExportedTable) -> Iterator[str]:
-    """Yield the commands that name the columns whose values a load can change without an error."""
+    """Yield shell commands that warn about columns whose values loading may silently change."""
     columns = data_columns(table.model)
     where = f"table {table.shown_name}, column"
     if names := [each.name.text for each in columns if holds_unchecked_bytes(each)]:

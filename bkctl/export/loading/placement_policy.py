@@ -55,7 +55,8 @@ def create_policies(policies: Iterable[bytes], names: frozenset[str]) -> Iterato
             policy = msgspec.json.decode(encoded, type=_Policy)
         except msgspec.MsgspecError as e:
             raise CorruptionError(
-                f"cannot read a placement policy: it is not a valid PolicyInfo ({e})"
+                "cannot read a placement policy: its stored definition is not a valid PolicyInfo "
+                f"({e})"
             ) from None
         if policy.name.folded in names:
             yield policy.name.text, _create(policy)

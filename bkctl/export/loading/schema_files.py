@@ -30,10 +30,12 @@ _NAME_LENGTH = 64
 
 
 class SchemaFiles:
-    """The schema files of an export: `texts` maps names to contents, and `notes` has warnings.
+    """Generates the SQL files that create the databases, tables and views of an export.
 
-    `setup_files` create the policies and databases, in that order. `table_files` and `view_files`
-    map the stem of each of the `tables` to the file that creates it; a view has one of each.
+    `texts` maps each file name to its contents, and `notes` has warnings for the user.
+    `setup_files` names the files that create placement policies and databases, in that order.
+    `table_files` and `view_files` map a table's file name prefix to the file that creates it. A
+    view is in both, because it is first created as a placeholder table.
     """
 
     def __init__(
@@ -103,8 +105,8 @@ class SchemaFiles:
         if not lost:
             return table.model
         self.notes.append(
-            f"table {table.shown_name}: is created without the indexes {', '.join(lost)}, because "
-            "they require TiFlash"
+            f"table {table.shown_name}: the exported CREATE TABLE omits the indexes "
+            f"{', '.join(lost)}, because they require TiFlash"
         )
         left = [each for each in table.model.indexes if not each.is_columnar]
         return replace(table.model, index_info=left)
@@ -133,6 +135,6 @@ class SchemaFiles:
 
 
 def _high_counter(model: Table, name: str) -> Iterator[str]:
-    """Yield the statement that sets an AUTO_INCREMENT value too high for TiDB's CREATE TABLE."""
+    """Yield an ALTER TABLE that sets AUTO_INCREMENT, if the value is too high for CREATE TABLE."""
     if model.auto_inc_id > MAX_SIGNED:
         yield for_tidb(f"ALTER TABLE {name} AUTO_INCREMENT={model.auto_inc_id}")

@@ -14,9 +14,10 @@ from bkctl.tidb.schema.table_info import Table
 
 
 def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:
-    """Yield the statements for TiDB and MariaDB, in comments, because MySQL has no sequences.
+    """Yield the SQL that creates a sequence and makes it continue after its last allocated value.
 
-    `name` is quoted, and `create` is the CREATE SEQUENCE statement.
+    The statements are in comments that only TiDB and MariaDB run, because MySQL has no sequences.
+    `name` must be quoted already, and `create` is the CREATE SEQUENCE statement.
     """
     for statement in (create, *_positioning(table, name)):
         if fits_in_comment(statement):

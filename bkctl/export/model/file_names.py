@@ -25,7 +25,10 @@ _MOST_BYTES = 200
 
 
 def file_name(database: str, table: str, number: int, file: int, ending: str) -> str:
-    """Return the name of data file number `file` of the key range numbered `number`."""
+    """Return the name of an exported data file, such as `shop.orders.0000000070002.csv`.
+
+    `number` is the number of the key range, and `file` counts the files within that range.
+    """
     return f"{stem(database, table)}.{number:09}{file:04}.{ending}"
 
 

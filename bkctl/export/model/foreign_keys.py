@@ -1,4 +1,4 @@
-"""Removes the foreign keys from an export that loading it must not create, or cannot create."""
+"""Omits foreign keys from an export if TiDB never enforced them or they cannot be re-created."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def with_loadable_foreign_keys(
 
 
 def _has_matching_types(key: ForeignKey, child: Table, parent: Table) -> bool:
-    """Return whether CREATE TABLE accepts the key; MODIFY COLUMN lets the types drift apart."""
+    """Return whether a foreign key's columns have the same types as the columns they reference.
+
+    CREATE TABLE requires this, but MODIFY COLUMN may have changed the types since.
+    """
     return _types(child, key.cols) == _types(parent, key.ref_cols)
 
 

@@ -122,7 +122,7 @@ def raw_pairs(
 
 
 def _packed(micros: I64) -> I64:
-    """Convert microseconds since 1970 to TiDB's packed datetimes (`values.decode_column`)."""
+    """Convert microseconds since 1970 to the 64-bit integers in which TiDB stores a DATETIME."""
     moment = _EPOCH + micros.astype("timedelta64[us]")
     months = moment.astype("datetime64[M]").astype(np.int64)
     day = (moment.astype("datetime64[D]") - moment.astype("datetime64[M]")).astype(np.int64) + 1

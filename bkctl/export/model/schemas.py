@@ -16,9 +16,10 @@ def _as_stored(table: TableInfo) -> Document:
 
 
 class Schemas(Struct, frozen=True):
-    """All databases, tables and placement policies (as JSON) of the exported source.
+    """The definitions of all databases, tables and placement policies in the data to export.
 
-    `document_of` returns a table's TableInfo with the next values of its ID counters.
+    Each policy is stored as JSON. `document_of` returns a table's TableInfo with the next values of
+    its ID counters, such as AUTO_INCREMENT.
     """
 
     databases: tuple[DatabaseInfo, ...] = ()

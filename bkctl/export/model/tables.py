@@ -42,11 +42,14 @@ keys are filtered out later (`bkctl.export.output.row_files`)."""
 
 
 class ExportedTable(Struct, frozen=True):
-    """A table to export; `ids` are the table or partition IDs in the keys of its rows.
+    """A table, view or sequence to export, with its definition in `model`.
 
-    `wide` has the IDs of the columns that need a wider type (`bkctl.export.formats.arrow`). `notes`
-    say how the exported definition differs from the original. If `refusal` is set, the table is
-    left out for that reason; it then has no IDs, and its model is empty.
+    `ids` are the table or partition IDs in the keys of its rows. `wide` has the IDs of the columns
+    whose values do not fit their usual Parquet type. `notes` say how the exported definition
+    differs from the original.
+
+    If `refusal` is set, the table is left out for that reason. It then has no IDs, and its model is
+    empty.
     """
 
     database: str
@@ -74,9 +77,10 @@ class ExportedTable(Struct, frozen=True):
 
 
 class ExportedTables(Struct, frozen=True, dict=True):
-    """All tables of an export; `pairs` is the table for keys outside TiDB's tables.
+    """The tables of an export, with the mapping from keys to tables.
 
-    Without `has_schemas`, all keys go to `pairs`.
+    `pairs` is an additional table that receives the key-value pairs outside TiDB's tables. If the
+    source has no TiDB schemas (`has_schemas` is False), it receives all keys.
     """
 
     tables: tuple[ExportedTable, ...]
@@ -89,7 +93,11 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """Return the table that receives the keys of `part`, or None if they are not exported."""
+        """Return the exported table to which the row keys with the prefix `part` belong.
+
+        Return None for index entries and for tables that are not exported. Keys outside TiDB's
+        tables belong to the table `pairs`.
+        """
         if part is None or part.table_id < 0 or not self.has_schemas:
             return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key
         return self.by_id.get(part.table_id) if part.index_id is None else None
@@ -150,7 +158,11 @@ def chosen_tables(
 def _exported(
     info: TableInfo, model: Table, models: Mapping[TableName, Table], check_names: set[str]
 ) -> ExportedTable:
-    """Return a table as it is exported, and add its CHECK constraints to `check_names`."""
+    """Adapt a table's definition for export, with a note for each change.
+
+    CHECK constraints whose names are already in `check_names` are renamed. The final names are
+    added to that set.
+    """
     name = info.database.name, info.name
     ids = tuple(each.id for each in model.partitions) or (model.id,)
     if model.view is not None or model.sequence is not None:
@@ -173,7 +185,10 @@ def pairs_as_table(
     is_raw: bool,
     api_version: int,
 ) -> ExportedTable:
-    """Return the table for keys outside TiDB's tables, with a name that is not in `others`."""
+    """Return the table `tikv.pairs`, which exports the key-value pairs outside TiDB's tables.
+
+    If one of the tables in `others` has that name, underscores are appended to make it unique.
+    """
     model = pairs.pairs_table(key_format, is_raw=is_raw, api_version=api_version)
     taken = {each.name.lower() for each in others if each.database.lower() == pairs.DATABASE}
     name = pairs.TABLE

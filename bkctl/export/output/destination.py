@@ -1,4 +1,4 @@
-"""Manages the directory of an export, which one run locks and the file `metadata` completes.
+"""Manages the directory of an export: locks it, tracks progress, and marks it as complete.
 
     backup.lock     the process that started the export, and its settings; removed at the end
     running.lock    the process that is writing now (`bkctl.repository.locking.lease`)
@@ -57,9 +57,7 @@ class Destination:
         return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
 
     def saved_settings(self) -> Mapping[str, object]:
-        """Return the settings of the unfinished export in this directory, or {}
-        if there is none.
-        """
+        """Return the settings of the unfinished export here, or {} if there is none."""
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
@@ -87,7 +85,10 @@ class Destination:
             yield
 
     def is_started(self, *, resumes: bool) -> bool:
-        """Return whether there is an export to resume; raise UsageError for any other contents."""
+        """Return whether the directory holds an unfinished export to resume, or False if empty.
+
+        Raise UsageError if it holds anything else, or an unfinished export and `resumes` is False.
+        """
         present = {info.name.removeprefix(self._named("")) for info in self.backup_dir.list_files()}
         if METADATA in present:
             raise UsageError(
@@ -120,7 +121,7 @@ class Destination:
                 )
 
     def wide(self) -> Wide:
-        """Return the columns that an earlier run found to need a wider type."""
+        """Return the columns that an earlier run found to need a wider Parquet type."""
         if self.storage.stat(self._named(_WIDE)) is None:
             return {}
         return msgspec.json.decode(self.storage.read(self._named(_WIDE)), type=Wide)
@@ -128,7 +129,11 @@ class Destination:
     def keep_finished(
         self, ranges: Sequence[BackupRange], is_raw: bool, wide: Wide
     ) -> list[FinishedRange]:
-        """Return the ranges that earlier runs finished, delete the other files, and save `wide`."""
+        """Prepare to resume the export, and return the key ranges that earlier runs finished.
+
+        The files of unfinished ranges are deleted. `wide`, the columns that need a wider Parquet
+        type, is saved for later runs.
+        """
         own = (_RUNNING, _WIDE)
         finished = keep_finished(self.storage, self.backup_dir, ranges, is_raw, others=own)
         if wide:

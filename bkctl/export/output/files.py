@@ -35,7 +35,7 @@ _GROUP_BYTES, _GROUP_ROWS = 16 << 20, 1 << 20
 
 
 class RowsFile(Protocol):
-    """A data file that is being written; see `bkctl.backup.worker.uploader.Unfinished`."""
+    """The interface of a CSV, SQL or Parquet data file while rows are being written to it."""
 
     @property
     def plain_bytes(self) -> int:
@@ -46,7 +46,10 @@ class RowsFile(Protocol):
         """The number of bytes written to the file so far."""
 
     def write(self, rows: RowBatch) -> None:
-        """Append rows; raise StorageError, or the error from decoding a row."""
+        """Append rows to the file.
+
+        Raise StorageError if writing fails, and CorruptionError if a row cannot be decoded.
+        """
 
     def finish(self, *, sync: bool) -> FinishedSst:
         """Flush and close the file, and return its path and size."""
@@ -165,9 +168,9 @@ class ParquetFile:
         compression: str,
         group_bytes: int = _GROUP_BYTES,
     ) -> None:
-        """Start the file, widening the columns with IDs in `wide`.
+        """Start writing a Parquet file whose row groups have about `group_bytes` bytes at most.
 
-        `group_bytes` limits the size of a row group.
+        The columns whose IDs are in `wide` get a more permissive type, such as text for a date.
         """
         import pyarrow.parquet as pq  # slow to load, and other formats do without
 

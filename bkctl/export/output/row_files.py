@@ -58,7 +58,7 @@ class TooNarrowColumnError(BkctlError):
 
 
 class RowFiles:
-    """Writes the rows of one key range to files; see `bkctl.backup.worker.messages.RangeOutput`."""
+    """Writes the rows of one key range to CSV, SQL or Parquet files, one table per file."""
 
     room = _BATCH_BYTES
 
@@ -202,7 +202,7 @@ class RowFiles:
         self._hand_over(listed, name, DAMAGED, len(self._damaged))
 
     def _hand_over(self, file: RowsFile | _List, name: str, table: str, rows: int) -> None:
-        """Pass a file to the saver, which finishes and stores it concurrently with the scan."""
+        """Queue an exported file to be closed and saved while the scan continues."""
         plain_bytes, brange = file.plain_bytes, self._range
         self._saved_bytes += plain_bytes
 
@@ -298,10 +298,11 @@ def _is_of(raw_key: bytes, table_id: int) -> bool:
 
 
 def are_schemas(raw_keys: ByteStrings) -> Mask:
-    """Return a mask of the raw user keys that are TiDB meta keys, unlike `metrics/1`, say.
+    """Return a mask that marks TiDB's meta keys among raw user keys.
 
-    A meta key is `m`, a name in groups of eight bytes that each end with a marker (F7 to FF), a
-    type, and possibly a field.
+    An application key that merely starts with `m`, such as `metrics/1`, is not marked. A meta key
+    is `m`, a name in groups of eight bytes that each end with a marker (F7 to FF), a type, and
+    possibly a field.
     """
     found = np.zeros(len(raw_keys), np.bool_)
     long = np.flatnonzero(raw_keys.lengths > _MARK)

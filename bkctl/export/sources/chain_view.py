@@ -67,7 +67,7 @@ class ChainColumns(ColumnScan):
             raise DamagedBackupError(f"a file of the backup is missing: {e}") from None
 
     def take_stored(self) -> Stored | None:
-        """Return the next batch; backups store values inline, so there is nothing to resolve."""
+        """Return the next batch of keys and values, or None at the end of the scan."""
         read = self.take()
         return None if read is None else (read[0], StoredValues(read[1]))
 
@@ -78,7 +78,7 @@ class ChainColumns(ColumnScan):
         self._rows = self._records.scan(_without_ts(key), self._end)
 
     def lookup(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """Return None: backups have no point lookups, so the caller must scan for the values."""
+        """Return None to tell the caller to scan instead: backups do not support point lookups."""
         return None
 
 

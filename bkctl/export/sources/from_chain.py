@@ -124,7 +124,10 @@ class ChainContents:
                 executor.dismiss()
 
     def _gaps(self, reader: ChainReader) -> Iterator[str]:
-        """Yield a note for each gap in the chain; raise UsageError unless gaps are allowed."""
+        """Yield a message for each table or key range to export that the backup chain is missing.
+
+        Raise UsageError instead, unless `--allow-gaps` is set.
+        """
         missing = (self.tables.keys & reader.coverage.scope) - reader.coverage.complete_keys
         lines = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
         if lines and not self._request.allow_gaps:

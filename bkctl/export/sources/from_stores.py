@@ -64,7 +64,10 @@ class StoreContents:
         storage: Storage,
         is_cancelled: Callable[[], bool],
     ) -> None:
-        """Plan the export like a backup; raise RangesFailedError if key ranges are missing."""
+        """Select the tables and key ranges to export from the stores.
+
+        Raise RangesFailedError if the stores are missing key ranges and gaps are not allowed.
+        """
         stores = opened.stores
         store_id = stores.ident.store_id if request.store_id is None else request.store_id
         scope = request.scope.checked_of(stores.ident.api_version, stores.path)
@@ -141,7 +144,10 @@ class StoreContents:
         except SourceError as e:
             if not may_be_missing:
                 raise
-            self.notes.append(f"{e}: any table rows are exported as keys and values instead")
+            self.notes.append(
+                f"{e}. Without TiDB's schemas, any table rows are exported as keys and values "
+                "instead"
+            )
             return Schemas()
 
     def _lost(self, lost: Iterable[UncoveredKeys]) -> Iterator[str]:
@@ -152,7 +158,10 @@ class StoreContents:
             yield f"{prefix}keys {KeySet((each.keys,))}: {each.reason}"
 
     def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: BackupRequest) -> Iterator[str]:
-        """Yield a note for each gap in the stores; raise RangesFailedError unless allowed."""
+        """Yield a message for each table or key range to export that the stores are missing.
+
+        Raise RangesFailedError instead, unless `--allow-gaps` is set.
+        """
         lines: dict[str, None] = {}
         for each in uncovered:
             table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
@@ -186,9 +195,9 @@ def store_contents(
     is_cancelled: Callable[[], bool],
     notify: Callable[[str], None],
 ) -> Iterator[StoreContents]:
-    """Snapshot the requested stores, and yield their contents to export.
+    """Take a snapshot of the requested stores, and yield the tables and key ranges to export.
 
-    The errors are those of `take_backup`.
+    Opening and planning raise the same errors as they do for a backup.
     """
     stores = (each.path for each in (request.source, *request.others))
     check_apart_from_stores(export.to, stores)

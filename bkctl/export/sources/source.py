@@ -27,7 +27,10 @@ Specify = Callable[[BackupTask], BackupTask]
 
 
 class Contents(Protocol):
-    """The planned data of an export, ready to be read; timestamps are TSOs."""
+    """The interface of an export's source, a backup chain or a set of stores.
+
+    It lists the tables and key ranges to export, and runs the export of those ranges.
+    """
 
     @property
     def tables(self) -> ExportedTables:
@@ -89,8 +92,9 @@ class Contents(Protocol):
 def tables_to_export(
     schemas: Schemas, request: ExportRequest, *, is_raw: bool, api_version: int
 ) -> tuple[ExportedTables, list[DatabaseInfo]]:
-    """Return the tables to export, including the table for other keys, and their databases.
+    """Return the tables to export and their databases.
 
+    Without a filter, the result includes the table `tikv.pairs` for keys outside TiDB's tables.
     Raise UsageError if the filter selects no table.
     """
     if request.tables is not None and not schemas.tables:

@@ -40,7 +40,7 @@ class ExportTask(ExportSettings, frozen=True):
         return export_raw(self, number, brange, database, saver, advance)
 
     def note_current_store(self, view: int) -> None:
-        """Do nothing when reading backups, whose corrupt files are identified without RocksDB."""
+        """Record which store the worker is reading; do nothing if it reads a backup chain."""
         if not self.chain:
             super().note_current_store(view)
 

@@ -72,7 +72,10 @@ class Loader(Struct, frozen=True):
             file.path.unlink()
 
     def _part(self, path: Path, sst: SstReader, family: str) -> SstPart:
-        """Prepare an SST file for upload, adding the properties that TiKV uses for Region sizes."""
+        """Prepare an SST file for upload to TiKV.
+
+        The table properties from which TiKV estimates Region sizes are added to it.
+        """
         sizes, versions = RangePropertiesCollector(), MvccPropertiesCollector()
         has_versions = family == WRITE and not self.has_plain_keys
         first = last = b""

@@ -57,7 +57,7 @@ class SettingKind(str, Enum):
 
 
 class Status(str, Enum):
-    """The state of a setting. Only TTL is `enabled` or `disabled`."""
+    """The outcome of restoring a TiDB setting; `enabled` and `disabled` apply only to TTL."""
 
     PLANNED = "planned"
     RESTORED = "restored"
@@ -68,9 +68,10 @@ class Status(str, Enum):
 
 
 class Setting(Struct, frozen=True):
-    """One setting of the backup.
+    """The restore outcome of one TiDB setting, such as a resource group or a placement policy.
 
-    `sql` puts the setting into force if bkctl has not, and `reason` says why bkctl has not.
+    If bkctl has not applied the setting, `reason` says why, and `sql` has the statements that apply
+    it.
     """
 
     kind: SettingKind
@@ -81,7 +82,7 @@ class Setting(Struct, frozen=True):
 
 
 class SettingsReport(Struct, frozen=True):
-    """The settings of a backup, and messages about metadata that could not be interpreted."""
+    """The restore outcomes of a backup's TiDB settings, and messages about unreadable metadata."""
 
     settings: tuple[Setting, ...]
     problems: tuple[str, ...]
@@ -94,7 +95,10 @@ class SettingsReport(Struct, frozen=True):
 
 
 def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSettings:
-    """Read the settings from the part of a backup chain that is restored."""
+    """Read TiDB's resource groups, placement policies and table settings from a backup chain.
+
+    Only the key ranges in `windows`, which are those being restored, are read.
+    """
     restored = KeySet.of(windows)
 
     def records(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -105,7 +109,7 @@ def read_settings(chain: ChainReader, windows: Sequence[KeyRange]) -> ClusterSet
 
 
 class SettingsRestore:
-    """Restores the settings of one backup into one cluster."""
+    """Applies a backup's resource groups, placement policies and TTL settings to a cluster."""
 
     def __init__(
         self, found: ClusterSettings, pd: PdClient, config: PdConfig, *, disables_ttl: bool
@@ -146,7 +150,10 @@ class SettingsRestore:
         return SettingsReport(tuple(settings), tuple(problems))
 
     def check(self) -> None:
-        """Raise UsageError if TTL is to be disabled but some TTL tables may be unknown."""
+        """Raise UsageError if `--disable-ttl` is set and some table schemas are unreadable.
+
+        Such a table might have TTL enabled, and bkctl could not turn it off.
+        """
         if self._disables_ttl and self._found.unreadable_tables:
             raise UsageError(
                 f"cannot disable TTL on every table: {self._found.unreadable_tables[0]}. Check "

@@ -279,7 +279,10 @@ class _ClusterRestore:
         self._table_ids.check_again(self._pd, self._layout)
 
     def restore_settings(self, *, dry_run: bool) -> SettingsReport | None:
-        """Restore TiDB's settings to PD and report on them; None without TiDB's meta keys."""
+        """Create the backup's resource groups and placement rules in PD, and return a report.
+
+        Return None if the restore does not include TiDB's meta keys.
+        """
         return self._settings.restore_to_pd(dry_run=dry_run) if self._settings else None
 
     def disable_ttl(self) -> None:
@@ -290,9 +293,7 @@ class _ClusterRestore:
     def result(
         self, journal: RestoreCheckpoint, started_at: float, findings: tuple[Finding, ...] = ()
     ) -> ClusterResult:
-        """Return the plan with its Region, split key and resumed file counts,
-        and the elapsed time.
-        """
+        """Return the outcome of the restore so far, with its statistics and the elapsed time."""
         return ClusterResult(
             self._plan,
             self._pd.cluster_id,
@@ -317,9 +318,10 @@ class _ClusterRestore:
     def load(
         self, folder: Path, inspection: SstValidator, journal: RestoreCheckpoint, advance: Advance
     ) -> tuple[Finding, ...]:
-        """Fetch, check and ingest the files that the checkpoint does not list yet.
+        """Fetch, validate and ingest the SST files that the checkpoint does not list yet.
 
-        Stop at the first batch with corrupt files and return its findings; return () on success.
+        Stop at the first batch that has corrupt files, and return the findings about them. Return
+        an empty tuple on success.
         """
         request, jobs = self._request, self._request.what.jobs
         loader = loader_for(request, self._stores, self._layout, folder)

@@ -60,8 +60,9 @@ class TableIds(Struct, frozen=True):
 
     @classmethod
     def of(cls, plan: RestorePlan, storage: Storage, cipher: Cipher | None) -> TableIds:
-        """Read this information from the plan's backups; may raise
-        CorruptionError or StorageError.
+        """Determine which TiDB keys and ID counters the backups of a restore plan contain.
+
+        Raise CorruptionError or StorageError if a backup cannot be read.
         """
         if plan.chain[-1].facts.mode == "raw":
             return cls(False, False, False, (), False, plan.end_ts)
@@ -118,8 +119,8 @@ class TableIds(Struct, frozen=True):
             else ""
         )
         return (
-            "without TiDB's schemas, the backup's rows would appear in future tables that are "
-            f"assigned the same IDs; {instead}{_BY_TIDB}"
+            "cannot restore table rows alone: without TiDB's schemas, the backup's rows would "
+            f"appear in future tables that are assigned the same IDs; {instead}{_BY_TIDB}"
         )
 
     def _is_as_restored(self, pd: PdClient, layout: Layout, now: Reader) -> bool:
@@ -146,7 +147,10 @@ def read_next_global_id(reader: Reader, keyspace: bytes = b"") -> bytes | None:
 
 
 def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
-    """Return whether the absence of NextGlobalID proves that the source cluster had no TiDB."""
+    """Return whether a backup that has no NextGlobalID key must be of a cluster without TiDB.
+
+    That is so only if the backup would have included the key, had it existed.
+    """
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()
     covered = link_of(backup_dir, meta, report, oldest.facts.window).in_full

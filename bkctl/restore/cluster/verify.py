@@ -28,14 +28,14 @@ class Sums(Struct):
     crc64xor: int = 0
 
     def add(self, key: bytes, value: bytes) -> None:
-        """Add one key-value pair to the totals."""
+        """Add one key-value pair to the count, size and checksum."""
         self.pairs += 1
         self.size += len(key) + len(value)
         self.crc64xor ^= crc64(key + value)
 
 
 class RangeDifference(Struct, frozen=True):
-    """A key range whose totals in the cluster (`found`) differ from the backup's (`expected`)."""
+    """A restored key range whose key count, size or checksum in the cluster is not the backup's."""
 
     keys: KeyRange
     expected: Sums
@@ -87,7 +87,11 @@ class ReadBack(Struct, frozen=True):
     full_backups: frozenset[str]
 
     def compare(self, segment: RestoredRange) -> tuple[int, RangeDifference | None]:
-        """Return the number of key-value pairs in the cluster's range, and the mismatch if any."""
+        """Compare one restored key range in the cluster with the backup.
+
+        Return the number of key-value pairs in the cluster, and the difference or None if they
+        match.
+        """
         found = Sums()
         for key, value in self.reader.pairs(segment.keys.start_key, segment.keys.end_key):
             found.add(key, value)
@@ -96,7 +100,10 @@ class ReadBack(Struct, frozen=True):
         return found.pairs, None if is_equal else RangeDifference(segment.keys, expected, found)
 
     def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
-        """Return backupmeta's totals if they describe exactly the segment's visible pairs."""
+        """Return a key range's key count, size and checksum as recorded in backupmeta.
+
+        Return None if the recorded values do not describe exactly the range's visible data.
+        """
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}
         is_exact = all(each.window is None and each.keys == segment.keys for each in segment.files)
@@ -110,8 +117,9 @@ class ReadBack(Struct, frozen=True):
         return sums if sums.crc64xor or not sums.pairs else None
 
     def _totals_from_files(self, keys: KeyRange) -> Sums:
-        """Scan the backup files, and return the totals of the visible,
-        unexpired pairs in `keys`.
+        """Compute a key range's key count, size and checksum by scanning the backup files.
+
+        Deleted and expired keys are not counted.
         """
         sums = Sums()
         for found in self.chain.scan(keys.start_key, keys.end_key):

@@ -100,8 +100,9 @@ class RestoredDirectory:
     """A directory that `bkctl restore` created and that has not been modified since."""
 
     def __init__(self, path: Path) -> None:
-        """Read the restore record and check the files against it; raise
-        UsageError on a mismatch.
+        """Read the directory's `bkctl-restore.txt`, and check the files against it.
+
+        Raise UsageError if the directory has changed since it was restored.
         """
         self.path = path
         self.held, self._files = _read(path)
@@ -109,9 +110,7 @@ class RestoredDirectory:
             pass
 
     def files(self) -> dict[bytes, Path]:
-        """Return the SST files copied unchanged from backups, keyed by their
-        SHA-256 in backupmeta.
-        """
+        """Map SHA-256 to path for the SST files that were copied unchanged from a backup."""
         return {
             bytes.fromhex(file.sha256): self.path / name
             for name, file in self._files.items()
@@ -159,12 +158,12 @@ class RestoredDirectory:
 
 
 def is_restored(path: Path) -> bool:
-    """Return whether a directory contains a restore record, valid or not."""
+    """Return whether a directory has the file `bkctl-restore.txt`, which a restore leaves in it."""
     return (path / RECORD_NAME).is_file()
 
 
 def write_record(db_dir: Path, held: RestoredContents, hashes: Mapping[int, bytes]) -> None:
-    """Write the restore record of a finished store, and sync it to disk.
+    """Write `bkctl-restore.txt`, which lists a restored store's backups and files, and sync it.
 
     `hashes` maps the inode number of an SST file to its SHA-256 in backupmeta.
     """
@@ -224,7 +223,10 @@ def _read(path: Path) -> tuple[RestoredContents, dict[str, _HeldFile]]:
 
 
 def _first_change(path: Path, files: Mapping[str, _HeldFile]) -> str:
-    """Describe the first difference between the directory and its record, or return ""."""
+    """Describe the first file that was added, changed or removed since the directory was restored.
+
+    Return an empty string if the directory is unchanged.
+    """
     found = {RECORD_NAME}
     for entry in os.scandir(path):
         known = files.get(entry.name)

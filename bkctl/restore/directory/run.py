@@ -39,10 +39,11 @@ from bkctl.storage.url import StorageSpec, open_storage
 
 
 class RestoreResult(Struct, frozen=True):
-    """The outcome of a restore into a directory; with `findings`, the target is unchanged.
+    """The outcome of a restore into a directory.
 
-    `counts` has the number of files obtained by each method. All counts are 0 if the target was
-    already up to date.
+    If there are `findings`, the backup is corrupt and the target is unchanged. `counts` has the
+    number of files obtained by each fetch method. All counts are 0 if the target was already up to
+    date.
     """
 
     plan: RestorePlan

@@ -32,9 +32,9 @@ _TEMPORARY = ".bkctl-tmp-"
 
 
 class TargetDirectory(Struct, frozen=True):
-    """The target of a restore: a resolved path that is absent or empty, unless `older` is set.
+    """The directory to restore into, with symbolic links resolved.
 
-    `older` is the earlier restore at that path, which `--update` replaces.
+    It is normally absent or empty. With `--update`, `older` is the earlier restore that it holds.
     """
 
     path: Path

@@ -168,7 +168,10 @@ class _OverwriteRun:
         self._passage = ScanProgress(chain.files, self._scope.keys, advance)
 
     def count(self) -> int:
-        """Count the differences without writing; return 0, as there is no commit timestamp."""
+        """Count the keys that differ from the backup, for a dry run.
+
+        The result is in `counts`. Return 0 in place of a commit timestamp.
+        """
         for part in self._parts():
             part.wait_for_locks(self.ts)
             for _change in part.changes(self.ts, self.counts):
@@ -176,7 +179,10 @@ class _OverwriteRun:
         return 0
 
     def write(self) -> int:
-        """Write all differences, and return the highest commit timestamp, or 0 if there is none."""
+        """Write the backup's state of every key that differs in the cluster.
+
+        Return the highest commit timestamp, or 0 if nothing was written or the data is RawKV.
+        """
         return max([self._write(part) for part in self._parts()], default=0)
 
     def _parts(self) -> Iterator[_Part]:
@@ -211,8 +217,9 @@ class _OverwriteRun:
         return commit_ts
 
     def _compare_again(self, part: _Part) -> None:
-        """Raise ClusterError if other clients wrote to the keys or altered the
-        tables concurrently.
+        """Compare the restored keys with the backup once more, after writing them.
+
+        Raise ClusterError if other clients wrote to the keys or altered the tables meanwhile.
         """
         ts, left = self._pd.tso(), Counts()
         part.wait_for_locks(ts)
@@ -300,7 +307,7 @@ class _Part(Struct, frozen=True):
     def changes(self, ts: int, counts: Counts) -> Iterator[tuple[bytes, Answer | None]]:
         """Yield the keys that differ between the backup and the cluster as of `ts`.
 
-        See `differences` for the format.
+        Each key comes with its record in the backup, or with None if it must be deleted.
         """
         now = Reader(self.layout, self.pd, ts)
         for keys in self.keys.ranges:
@@ -348,7 +355,10 @@ def _ignore_signal(signum: int, frame: object) -> None:
 
 
 def _take_one_transaction(changes: Iterator[Change]) -> tuple[list[Change], bool]:
-    """Take changes until a transaction's limit is exceeded; return them and whether all fit."""
+    """Read changes from the iterator until they exceed the size limit of one transaction.
+
+    Return the changes read, and whether the iterator ended within the limit.
+    """
     taken: list[Change] = []
     size = 0
     for key, value in islice(changes, MOST_KEYS + 1):
@@ -393,10 +403,10 @@ class Counts(Struct):
 def differences(
     then: Iterable[Answer], now: Iterable[tuple[bytes, bytes]], counts: Counts
 ) -> Iterator[tuple[bytes, Answer | None]]:
-    """Yield each key that differs, with its record in the backup, or None if it must be deleted.
+    """Compare a backup's records (`then`) with the cluster's key-value pairs (`now`).
 
-    `then` has the backup's records and `now` the cluster's key-value pairs, both in key order.
-    `counts` is complete once the iterator is exhausted.
+    Yield each key that differs, with its record in the backup, or with None if it must be deleted.
+    Both inputs must be in key order. `counts` is complete once the iterator is exhausted.
     """
     pairs = iter(now)
     key, value = next(pairs, (None, b""))

@@ -28,13 +28,13 @@ _LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/undo.md"
 
 
 class OverwriteScope(Struct, frozen=True):
-    """The raw user keys that may be written, and the current schemas of the tables among them."""
+    """The keys that `restore --as-new` may write, and the current schemas of their tables."""
 
     keys: KeySet
     tables: tuple[TableInfo, ...] = ()
 
     def check(self, now: Reader) -> None:
-        """Raise ClusterError if any of the tables was altered after the scope was determined."""
+        """Raise ClusterError if one of the tables has been altered since the restore started."""
         if not self.tables:
             return
         # Read only the databases of these tables, because writers may be blocked by the locks.

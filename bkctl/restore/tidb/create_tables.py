@@ -40,14 +40,14 @@ _ALLOWED = (
 
 
 class NewTables:
-    """Creates, checks and renames the selected tables in the target cluster.
+    """Creates, checks and renames the restored tables in the target TiDB cluster.
 
-    By a table's new name, `left_out` has the reason why it is not restored, and `notes` has the
-    differences between it and the table in the backup.
+    `left_out` has the reason for each table that is not restored. `notes` lists how each restored
+    table differs from the one in the backup. Both are keyed by the table's new name.
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
-        """`stamp` distinguishes the temporary names from those of other restores."""
+        """Choose the tables' temporary names; `stamp` makes them unique to this restore."""
         self._sql, self._chosen = sql, chosen
         self._made_databases: list[str] = []
         self._made: dict[TableName, str] = {}
@@ -180,22 +180,28 @@ class NewTables:
             self._sql.rows(statement)
 
     def rebuild_index(self, each: ChosenTable, index: Index) -> None:
-        """Have TiDB build an index from the loaded rows; raise StatementRejectedError."""
+        """Drop and re-add an index, so that TiDB builds it from the restored rows.
+
+        Raise StatementRejectedError if TiDB rejects either statement.
+        """
         name = quoted(*self.temporary_name(each))
         self._sql.rows(f"ALTER TABLE {name} DROP INDEX {quoted(index.name.text)}")
         self._sql.rows(f"ALTER TABLE {name} ADD {index_definition(each.table, index)}")
 
     def problem_with(self, each: ChosenTable, rows: int) -> str:
-        """Return what TiDB finds wrong with a table that should have `rows` rows, if anything."""
+        """Check a restored table with COUNT(*) and ADMIN CHECK TABLE, expecting `rows` rows.
+
+        Return a description of the problem, or an empty string if the table passes.
+        """
         name = quoted(*self.temporary_name(each))
         try:
             count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}")[0][0])
             if count != rows:
-                return f"has {count:,} rows, but the backup has {rows:,}"
+                return f"the restored table has {count:,} rows, but the backup has {rows:,}"
             if not each.table.temp_table_type:  # TiDB cannot check these, and stores no rows.
                 self._check_table(name)
         except StatementRejectedError as e:
-            return f"failed TiDB's check: {e}"
+            return f"the restored table failed TiDB's check: {e}"
         return ""
 
     def _check_table(self, name: str) -> None:
@@ -216,9 +222,9 @@ class NewTables:
                 self._sql.rows("SET SESSION tidb_enable_fast_table_check = DEFAULT")
 
     def finish(self, checked: Sequence[ChosenTable]) -> None:
-        """Rename the `checked` tables, then add their foreign keys and create the views.
+        """Give the `checked` tables their final names, add foreign keys, and create the views.
 
-        Afterwards `removal` covers only the tables that keep their temporary names.
+        From then on, cleaning up drops only the tables that still have temporary names.
         """
         if checked:
             renames = ", ".join(
@@ -248,7 +254,7 @@ class NewTables:
         self._made_databases = [each for each in self._made_databases if each not in unused]
 
     def _add_foreign_keys(self, tables: Sequence[ChosenTable]) -> Iterator[tuple[ChosenTable, str]]:
-        """Add the foreign keys; yield a note for each one that does not work as it did."""
+        """Add the tables' foreign keys; yield a note for each omitted or unenforced one."""
         keys = [(each, key) for each in tables for key in each.foreign_keys]
         if not keys:
             return
@@ -294,12 +300,12 @@ class NewTables:
 
     @property
     def removal(self) -> tuple[str, ...]:
-        """Return the statements that remove what has been created and is not finished."""
+        """The DROP statements for this restore's unfinished tables, sequences and databases."""
         databases = (f"DROP DATABASE {quoted(each)}" for each in self._made_databases)
         return (*self._made.values(), *databases)
 
     def drop(self) -> None:
-        """Remove what has been created and is not finished."""
+        """Drop the tables, sequences and databases that this restore created but did not finish."""
         for statement in self.removal:
             self._sql.rows(statement)
         self._made.clear()

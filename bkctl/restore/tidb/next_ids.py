@@ -20,7 +20,10 @@ from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
-    """Return `table` with its counters raised above the IDs in the loaded table `name`."""
+    """Return `table` with its next AUTO_INCREMENT value and row ID above all IDs in use.
+
+    The highest IDs are queried from the restored table `name`.
+    """
     column = table.auto_increment_column
     limit = MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
 
@@ -40,9 +43,10 @@ def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
 
 
 def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> None:
-    """Raise the counters of the table `name` from those of `created` to those of `wanted`.
+    """Advance a restored table's AUTO_INCREMENT and row ID counters to the values in `wanted`.
 
-    The caller has to read the counters back and check them with `find_low_counters`.
+    `created` has the current values of the table `name`. The caller has to read the counters back
+    and check them with `find_low_counters`.
     """
     next_id, next_row_id = _next_ids(wanted)
     created_id, created_row_id = _next_ids(created)
@@ -56,7 +60,7 @@ def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> 
 
 
 def find_low_counters(wanted: Table, found: Table) -> Iterator[str]:
-    """Yield a description of each counter of `found` that has not reached that of `wanted`."""
+    """Yield a message for each ID counter or sequence in `found` that lags behind `wanted`."""
     if wanted.sequence is not None:
         last, found_last = last_value(wanted), last_value(found)
         if found_last < last if wanted.sequence.increment > 0 else found_last > last:
@@ -80,7 +84,10 @@ def _next_ids(table: Table) -> tuple[int, int]:
 
 
 def _raise_row_ids(sql: SqlClient, name: str, table: Table, next_row_id: int) -> None:
-    """Raise a separate row ID counter, which follows any written row ID, even after a rollback."""
+    """Advance the row ID counter of a table that keeps it separate from AUTO_INCREMENT.
+
+    This inserts a row with a high row ID and rolls it back. TiDB keeps the advanced counter.
+    """
     # Explicit values keep the insert from using up an AUTO_INCREMENT value or a sequence's value.
     values = {
         quoted(each.name.text): "1" if each.has(AUTO_INCREMENT) else "NULL"

@@ -25,10 +25,11 @@ _BEAT_EVERY = 4096
 
 
 class Slice(Struct, frozen=True):
-    """A worker job: rewrite the keys `[start, end)` of one partition's rows or index.
+    """A worker job that rewrites one key range of a backed-up table with the new table's IDs.
 
-    `part` is an index into the table's `moved_parts`. The keys are raw user keys with the IDs used
-    in `backup`. The output is committed at `ts` and written to `folder`, which no other job uses.
+    The range `[start, end)` lies within the rows or within one index, and has the IDs used in
+    `backup`. `part` is the position of those rows or that index in the result of `moved_parts`. The
+    output is committed at `ts` and written to `folder`, which no other job uses.
     """
 
     storage: StorageSpec
@@ -44,13 +45,16 @@ class Slice(Struct, frozen=True):
 
 
 class PieceMade(Struct, frozen=True):
-    """A batch of SST files to ingest in this order; the receiver must delete them."""
+    """A worker's message that SST files are ready; ingest them in order, and then delete them."""
 
     files: tuple[RecordFile, ...]
 
 
 class SliceMade(Struct, frozen=True):
-    """The message that a key range has been rewritten completely; `rows` is 0 for an index."""
+    """A worker's message that it has rewritten a key range, with the row count and size in bytes.
+
+    `rows` is 0 for a range of index entries.
+    """
 
     rows: int
     size: int
@@ -91,7 +95,10 @@ _opened = _OpenedChain()
 
 
 def rewrite_slice(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a Slice job: emit PieceMade for each batch of files, then SliceMade or SliceFailed."""
+    """Rewrite one key range of a table with its new IDs into SST files, in a worker process.
+
+    Emit PieceMade for each batch of files, and finally SliceMade on success or SliceFailed.
+    """
     heartbeat.note(f"table {job.old.name.text}")
     counts = [0, 0]
     try:

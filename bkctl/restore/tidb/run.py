@@ -60,9 +60,7 @@ Warn = Callable[[str], None]
 
 
 class TablesRequest(Struct, frozen=True):
-    """The options of `restore --tidb`: the backup and cluster, the TiDB server,
-    and rename rules.
-    """
+    """The options of `restore --tidb`: the backup and cluster, the TiDB server, and new names."""
 
     into: ClusterRequest
     sql: SqlServer
@@ -89,7 +87,10 @@ class RestoredTable(Struct, frozen=True):
 
 
 class TablesResult(Struct, frozen=True):
-    """The outcome of `restore --tidb`; `findings` mean a corrupt backup and no tables created."""
+    """The outcome of `restore --tidb`, with a result for each table.
+
+    If there are `findings`, the backup is corrupt and no table was created.
+    """
 
     plan: RestorePlan
     cluster_id: int = 0
@@ -143,9 +144,9 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
 
 
 class _Moving(Struct, frozen=True):
-    """The rows or one index of a partition, with the newly created table that receives them.
+    """The rows or one index of a backed-up table or partition, and the new table to load them into.
 
-    `number` is the position of `part` in the table's `moved_parts`.
+    `number` is the position of `part` in the result of `moved_parts`.
     """
 
     chosen: ChosenTable
@@ -262,9 +263,10 @@ class _TableRestore:
             )
 
     def _create(self) -> list[_Moving]:
-        """Create the tables, and return where their keys go, in the order of the new keys.
+        """Create the empty tables, and return the mappings from old to new key prefixes.
 
-        If no table can be restored, remove what was created and raise UsageError.
+        The mappings are sorted by new key. If no table can be restored, drop what was created and
+        raise UsageError.
         """
         self._tables.create()
         found: list[_Moving] = []
@@ -314,8 +316,9 @@ class _TableRestore:
         compare = differences if each.has_rows else find_low_counters
         if problems := list(compare(each.table, created)):
             return (
-                f"TiDB creates it differently ({'; '.join(problems)}); restore it into a TiDB with "
-                "the version and settings of the source cluster"
+                "TiDB creates it differently from the definition in the backup "
+                f"({'; '.join(problems)}); restore it into a TiDB with the version and settings "
+                "of the source cluster"
             )
         return ""
 
@@ -332,7 +335,7 @@ class _TableRestore:
                     wanted[each.new_name] = with_ids_in_use(self._sql, name, each.table)
                     raise_counters(self._sql, name, wanted[each.new_name], created)
             except StatementRejectedError as e:
-                problem = f"its indexes or ID counters cannot be completed: {e}"
+                problem = f"cannot rebuild the restored table's indexes or set its ID counters: {e}"
             if problem:
                 self._problems[each.new_name] = problem
         for each, found in self._read_created():
@@ -414,7 +417,10 @@ class _TableRestore:
 
 
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:
-    """Return split keys: the start of each new table, and `borders` mapped to the new IDs."""
+    """Return the keys at which to split Regions for the restored tables.
+
+    They are the start of each new table, and the backup's split keys `borders` with the new IDs.
+    """
     found = {table_prefix(moving.part.new.table_id) for moving in parts}
     for moving in parts:
         part = moving.part

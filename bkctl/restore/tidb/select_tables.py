@@ -111,7 +111,7 @@ def choose_tables(
 
 
 def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table:
-    """Return the table with the names in its view query or sequence defaults mapped by `names`."""
+    """Return the table with renamed tables and sequences updated in its view query or defaults."""
 
     def renamed(column: Column) -> Column:
         if not column.default_is_expr:
@@ -165,7 +165,10 @@ def _describe_stripped_features(table: Table) -> Iterator[str]:
 
 
 def databases_of(chosen: Iterable[ChosenTable]) -> dict[str, Document]:
-    """Map each new database name to the DBInfo to create it from, that of its first table."""
+    """Map the name of each target database to the definition (DBInfo) to create it from.
+
+    If tables of several databases are restored into one, the first table's database is used.
+    """
     databases: dict[str, Document] = {}
     for each in chosen:
         databases.setdefault(each.new_name[0], each.database_info)

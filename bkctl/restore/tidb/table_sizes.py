@@ -19,7 +19,10 @@ class TableSize(Struct, frozen=True):
 
 
 class KnownSizes:
-    """Sums file statistics per table, for files that hold only one table's rows or one index."""
+    """Computes the row counts and sizes of tables from the file statistics in backupmeta.
+
+    This works only if each of a table's files holds nothing but its rows or one of its indexes.
+    """
 
     def __init__(self, plan: RestorePlan) -> None:
         self._parts: dict[int, list[tuple[TablePart, int, int]]] = {}

@@ -41,13 +41,16 @@ def differences(old: Table, new: Table) -> Iterator[str]:
     if (old.pk_is_handle, old.is_common_handle) != (new.pk_is_handle, new.is_common_handle):
         yield f"the primary key is {'not ' if old.is_clustered else ''}clustered"
     elif old.common_handle_version != new.common_handle_version:
-        yield "the clustered index has a different version"
+        yield (
+            "the clustered index has a different version of TiDB's storage format than in "
+            "the backup"
+        )
     # Columns can lose their primary key flag in ALTER TABLE, so the keys themselves are compared.
     if _names(old.primary_columns) != _names(new.primary_columns):
         yield "the primary key has different columns"
     old_columns, new_columns = _visible_columns(old), _visible_columns(new)
     if _names(old_columns) != _names(new_columns):
-        yield "the table has different columns"
+        yield "the table has different columns than in the backup"
     else:
         for column, other in zip(old_columns, new_columns, strict=True):
             if _stored_as(column) != _stored_as(other):
@@ -55,11 +58,11 @@ def differences(old: Table, new: Table) -> Iterator[str]:
     for index in old.indexes:
         found = same_index(index, new)
         if found is None:
-            yield f"the table has no index {index.name.text!a}"
+            yield f"the table has no index {index.name.text!a} although the backup has it"
         elif _traits(index) != _traits(found):
-            yield f"index {index.name.text!a} has a different definition"
+            yield f"index {index.name.text!a} has a different definition than in the backup"
     if [each.name.folded for each in old.partitions] != [e.name.folded for e in new.partitions]:
-        yield "the table has different partitions"
+        yield "the table has different partitions than in the backup"
 
 
 def losses(old: Table, new: Table) -> Iterator[str]:

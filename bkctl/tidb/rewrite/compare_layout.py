@@ -29,7 +29,10 @@ def is_cached(table: TableInfo) -> bool:
 
 
 def change_between(then: TableInfo, now: TableInfo) -> str:
-    """Describe the first incompatible change between two versions of a table, or return ""."""
+    """Describe a schema change between two versions of a table that makes old rows incompatible.
+
+    Only the first such change is described. Return an empty string if there is none.
+    """
     if is_changing(now):
         return "an ALTER TABLE is running on the table right now"
     if is_changing(then):
@@ -84,12 +87,12 @@ def _index(document: Document, table: TableInfo) -> tuple[object, ...]:
 
 
 def _select_members(document: Mapping[str, object], members: Sequence[str]) -> list[object]:
-    """Return the named members of a document, with None for missing and false values alike."""
+    """Return the values of the named JSON fields, with None for a missing, zero or empty one."""
     return [document.get(member) or None for member in members]
 
 
 def _objects(document: Document, member: str) -> list[Document]:
-    """Return the JSON objects in a list member, or [] if the member is null or missing."""
+    """Return the objects in the JSON array `document[member]`, or [] if it is null or missing."""
     entries = document.get(member)
     return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
 

@@ -46,9 +46,10 @@ class MovedPart(Struct, frozen=True):
 
 
 def moved_parts(old: Table, new: Table) -> list[MovedPart]:
-    """Return the mappings for all rows and indexes of a table, sorted by new key prefix.
+    """Map the key prefixes of a backed-up table's rows and indexes to those of the table `new`.
 
-    Raise UsageError if a default value that must be written into older rows cannot be encoded.
+    The result is sorted by new key prefix. Raise UsageError if a default value that must be written
+    into older rows cannot be encoded.
     """
     ids = _column_ids(old, new)
     partitions = {
@@ -68,7 +69,7 @@ def moved_parts(old: Table, new: Table) -> list[MovedPart]:
 
 
 def indexes_to_rebuild(old: Table, new: Table) -> list[Index]:
-    """Return the indexes of `old` that `moved_parts` leaves out and TiDB has to build."""
+    """Return the global indexes that cannot be copied from the backup and must be rebuilt."""
     return [index for index in old.indexes if _needs_rebuild(old, index, same_index(index, new))]
 
 
@@ -100,7 +101,7 @@ def _column_ids(old: Table, new: Table) -> dict[int, int]:
 
 
 def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], bytes]:
-    """Return the function that rewrites the column IDs in a row; usually none have to change."""
+    """Return a function that converts a stored row of table `old` to the column IDs of `new`."""
     created = {each.id: each for each in new.columns}
     fills: Fills = {
         ids[column.id]: stored_default(column)

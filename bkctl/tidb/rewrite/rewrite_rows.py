@@ -41,7 +41,7 @@ Fills = Mapping[int, "StoredValue | None"]
 
 
 class _Head(Struct, frozen=True):
-    """The translation of one row header.
+    """The new column IDs and value order for all format 2 rows that have the same header.
 
     Each item of `order` is the position of a value in the old row, or a default value to insert.
     """
@@ -74,7 +74,9 @@ class RowIds:
                 return self._format_2(row)
             return self._format_1(row)
         except (struct.error, IndexError):
-            raise CorruptionError("the row is truncated") from None
+            raise CorruptionError(
+                "a table row in the backup is corrupt: the row is truncated"
+            ) from None
 
     def _format_2(self, row: bytes) -> bytes:
         is_large = row[1] & _LARGE
@@ -84,7 +86,7 @@ class RowIds:
         ends = struct.unpack_from(f"<{valued}{'I' if is_large else 'H'}", row, ends_at)
         at = ends_at + valued * (4 if is_large else 2)
         if valued and at + ends[-1] > len(row):
-            raise CorruptionError("the row is truncated")
+            raise CorruptionError("a table row in the backup is corrupt: the row is truncated")
         values, begin = [], at
         for end in ends:
             values.append(row[begin : at + end])
@@ -92,8 +94,9 @@ class RowIds:
         return _row(head, [values[each] if isinstance(each, int) else each for each in head.order])
 
     def _read_head(self, header: bytes) -> _Head:
-        """Translate a row header; `header` runs from the flags byte to the end
-        of the column IDs.
+        """Work out the new column IDs and value order for the rows that have this header.
+
+        `header` runs from the flags byte to the end of the column IDs.
         """
         valued, nulls = struct.unpack_from("<HH", header, 1)
         kind = "I" if header[0] & _LARGE else "B"
@@ -113,7 +116,10 @@ class RowIds:
         out, at, seen = bytearray(), 0, set()
         while at < len(row) and row != _NULL_ROW:
             if row[at : at + 1] != _ID_FLAG:
-                raise CorruptionError("the row has a column value without a column ID")
+                raise CorruptionError(
+                    "a table row in the backup is corrupt: the row has a column value "
+                    "without a column ID"
+                )
             old_id, at = decode_zigzag(row, at + 1)
             end = read_datum(row, at)[1]
             if (new_id := self._ids.get(old_id)) is not None:
@@ -151,14 +157,15 @@ class EntryIds:
         if at < end and entry[at] == _FORMAT_2:
             return prefix + self._texts.renumber(entry[at:end]) + entry[end:]
         if at > end:
-            raise CorruptionError("the index entry is truncated")
+            raise CorruptionError("an index in the backup is corrupt: the index entry is truncated")
         return prefix + entry[at:]
 
     def _partition(self, encoded: bytes) -> bytes:
         new_id = self._partitions.get(table_of(TABLE + encoded) or 0)
         if new_id is None:
             raise CorruptionError(
-                "the index entry refers to a partition that the table does not have"
+                "a global index in the backup is corrupt: the index entry refers to a partition "
+                "that the table does not have"
             )
         return table_prefix(new_id)[len(TABLE) :]
 

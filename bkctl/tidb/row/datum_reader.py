@@ -1,4 +1,4 @@
-"""Decodes TiDB's datums (see `datums`) from many rows at once.
+"""Decodes TiDB's datums (column values that start with a type flag) from many rows at once.
 
 Values that row format 2 encodes differently are converted and appended to the rows' buffer.
 """
@@ -28,7 +28,10 @@ Found = tuple[I64, I64, I64]
 
 
 class DatumReader:
-    """Reads datums from a batch of rows; `places` selects the rows, and `at` an offset in each."""
+    """Reads TiDB datums (column values that start with a type flag) from a batch of rows.
+
+    In each method, `places` has the indexes of the rows to read, and `at` the offset for each row.
+    """
 
     def __init__(self, rows: ByteStrings) -> None:
         self._rows, self.ends = rows, rows.starts + rows.lengths
@@ -41,7 +44,11 @@ class DatumReader:
         return np.concatenate((*self._buffers, np.zeros(SLACK, np.uint8)))
 
     def read(self, places: I64, at: I64) -> Found:
-        """Read one datum of any type from each selected row, and return the values' locations."""
+        """Read one column value of any type from each of the rows `places`, at the offsets `at`.
+
+        Return the values' offsets in `data`, their lengths (-1 for NULL), and their end offsets in
+        the rows.
+        """
         self.check(places, at + 1)
         flags = self._data[at]
         if (flags == flags[0]).all():
@@ -65,7 +72,7 @@ class DatumReader:
         is_last = read <= _PART
         if (is_endless := ~is_last.any(axis=1)).any():
             row = int(places[is_endless.argmax()])
-            raise DamagedRowError(row, "a varint is longer than 64 bits")
+            raise DamagedRowError(row, "an integer stored in the row is longer than 64 bits")
         sizes = is_last.argmax(axis=1) + 1
         numbers = np.zeros(len(at), np.uint64)
         for place in range(int(sizes.max())):
@@ -118,7 +125,7 @@ class DatumReader:
             if (is_wrong := marks < _LEAST_MARK).any():
                 raise DamagedRowError(
                     int(places[rows[is_wrong.argmax()]]),
-                    "a memcomparable string has an invalid group marker",
+                    "a string value in the row or its key is not validly encoded",
                 )
             rows = rows[marks == _WHOLE_MARK]
         firsts = np.cumsum(groups) - groups

@@ -25,17 +25,20 @@ _DIGITS, _DIGIT_BYTES = 9, (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 
 
 def read_datum(data: bytes, at: int) -> tuple[bytes | None, int]:
-    """Return the datum at offset `at` (None for NULL) and the offset of the next one.
+    """Decode the TiDB datum (a type flag and a column value) at offset `at`.
 
-    Raise CorruptionError if the datum is truncated or has an unknown type.
+    Return the value, which is None for NULL, and the offset of the next datum. Raise
+    CorruptionError if the datum is truncated or has an unknown type.
     """
     read = _READERS.get(data[at]) if at < len(data) else None
     if read is None:
         what = f"the unknown type flag {data[at]}" if at < len(data) else "the end of the data"
-        raise CorruptionError(f"expected a column value, but found {what}")
+        raise CorruptionError(
+            f"cannot decode the stored row: expected a column value, but found {what}"
+        )
     value, end = read(data, at + 1)
     if end > len(data):
-        raise CorruptionError("a column value is truncated")
+        raise CorruptionError("a column value is truncated in the stored row")
     return value, end
 
 
@@ -56,7 +59,7 @@ def _text(data: bytes, at: int) -> tuple[bytes, int]:
     while end <= len(data) and data[end - 1] == 0xFF:
         end += _GROUP
     if end > len(data):
-        raise CorruptionError("a string value is truncated")
+        raise CorruptionError("a string value is truncated in the stored row")
     return decode(data[at:end]), end
 
 

@@ -83,7 +83,7 @@ def _group_by_shape(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRo
 
 @contextmanager
 def _mapping_row_indexes(places: I64) -> Iterator[None]:
-    """Translate the row index in a DamagedRowError from the subset `places` to the batch."""
+    """Convert the row index in a DamagedRowError from an index into `places` to a batch index."""
     try:
         yield
     except DamagedRowError as e:
@@ -100,7 +100,7 @@ def text_in_row(row: bytes, column_id: int) -> bytes | None:
 
 
 def text_in_handle(handle: bytes) -> bytes | None:
-    """Return the first value of a clustered primary key if it is a string, otherwise None."""
+    """Return the first column of an encoded clustered primary key, or None if not a string."""
     return read_datum(handle, 0)[0] if handle.startswith(_TEXT) else None
 
 

@@ -18,8 +18,9 @@ _HEAD = 6
 
 
 class NewRows:
-    """A batch of rows in format 2, either all large or all small.
+    """Locates column values in a batch of rows that are stored in TiDB's row format 2.
 
+    All rows must have the same header variant: `is_large` means 4-byte column IDs and offsets.
     `counts` has each row's numbers of non-NULL and NULL columns. Every row takes as much memory as
     the widest, so the rows should have similar column counts.
     """
@@ -74,8 +75,9 @@ class NewRows:
         return self._values_at + begins, ends - begins
 
     def _locate_in_rows(self, rows: I64, places: I64) -> tuple[I64, I64]:
-        """Return the start offsets and lengths of the values at `places`, one
-        for each of `rows`.
+        """Return the start offset and length of one value in each of `rows`.
+
+        `places` has the position of that value among the values of its row.
         """
         ends = self._ends[rows, places].astype(np.int64)
         begins = np.where(places > 0, self._ends[rows, places - 1], 0).astype(np.int64)
@@ -92,4 +94,6 @@ def _padded(data: U8, size: int) -> U8:
 
 
 def _misplaced(row: int) -> DamagedRowError:
-    return DamagedRowError(row, "the row's header has invalid value offsets")
+    return DamagedRowError(
+        row, "the row's header has invalid value offsets, so its columns cannot be located"
+    )

@@ -20,15 +20,16 @@ _SIZE = 8
 
 
 class Handles:
-    """Decodes the handles (the row key suffixes) of a batch of rows from one table."""
+    """Decodes the row IDs or clustered primary keys that end the keys of a batch of table rows."""
 
     def __init__(self, table: Table, handles: ByteStrings) -> None:
         self._table, self._handles = table, handles
 
     def values(self, column: Column) -> ByteStrings | None:
-        """Return a column's values in row format 2, or None if it is not part of the handle.
+        """Return the values of a primary key column, decoded from the row keys into row format 2.
 
-        Raise DamagedRowError if a handle does not match the table's primary key.
+        Return None if the column is not stored in the keys. Raise DamagedRowError if a key does not
+        match the table's primary key.
         """
         if self._table.pk_is_handle and column.has(PRIMARY):
             return self.numbers
@@ -39,7 +40,7 @@ class Handles:
 
     @cached_property
     def numbers(self) -> ByteStrings:
-        """The integer handles, converted to the encoding of row format 2."""
+        """The integer row ID or primary key of each row, in the encoding of row format 2."""
         handles = self._handles
         if (is_other := handles.lengths != _SIZE).any():
             raise DamagedRowError(

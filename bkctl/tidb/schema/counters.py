@@ -31,7 +31,7 @@ use depends on its version and on AUTO_ID_CACHE, so the copy that has advanced f
 
 
 def with_counters(document: Mapping[str, object], counters: Counters) -> dict[str, object]:
-    """Return a copy of a TableInfo with the next values of its counters."""
+    """Return a copy of a TableInfo with the next values of AUTO_INCREMENT and other counters."""
     result = {**document, "auto_inc_id": 1}
     flags = _auto_increment_flags(document)
     is_unsigned = bool(flags & _UNSIGNED)
@@ -55,12 +55,14 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
 
 
 def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
-    """Return the TableInfo to write into backupmeta, and the SQL that `br restore` leaves undone.
+    """Adapt a TableInfo so that `br restore` keeps an AUTO_INCREMENT value of 2^63 or more.
 
-    TiDB ignores an `auto_inc_id` of 2^63 or more when it creates a table, because the value is
-    negative in its stored form. It applies `auto_inc_id_extra` whatever the sign, and that field
-    sets the same counter unless the table has AUTO_ID_CACHE=1. For such a table the second result
-    is the table option to set after the restore; otherwise it is empty.
+    Return the TableInfo to write into backupmeta, and a table option that the user must set after
+    the restore. The option is empty unless the table has AUTO_ID_CACHE=1.
+
+    TiDB ignores such an `auto_inc_id` when it creates a table, because the value is negative in its
+    stored form. It applies `auto_inc_id_extra` whatever the sign, and that field sets the same
+    counter unless the table has AUTO_ID_CACHE=1.
     """
     result, stored = dict(document), document.get("auto_inc_id")
     if not isinstance(stored, int) or stored >= 0 or document.get("sequence") is not None:
@@ -79,7 +81,10 @@ def decode_next_value(stored: int, is_unsigned: bool) -> int:
 
 
 def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
-    """Return the value after the furthest copy; an exhausted counter stays at its limit."""
+    """Return the next ID of a counter, given the last allocated IDs in its stored copies.
+
+    The highest copy is used. An exhausted counter stays at its limit.
+    """
     if not is_unsigned:
         return min(max((0, *stored)) + 1, MAX_SIGNED)
     value = min(max((each & MAX_UNSIGNED for each in stored), default=0) + 1, MAX_UNSIGNED)

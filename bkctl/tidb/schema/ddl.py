@@ -121,7 +121,10 @@ def conditional(marker: str, text: str) -> str:
 def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
     """Return the name for one of TiDB's enumerated values; raise UsageError for an unknown one."""
     if not first <= number < first + len(names):
-        raise UsageError(f"the table's definition has the unknown {what} {number}")
+        raise UsageError(
+            f"the table's definition has the unknown {what} {number}, which bkctl cannot "
+            "write as SQL"
+        )
     return names[number - first]
 
 
@@ -331,7 +334,7 @@ def _is_computed(table: Table, index: Index) -> bool:
 
 
 def index_definition(table: Table, index: Index) -> str:
-    """Return an index as CREATE TABLE and ALTER TABLE ... ADD define it."""
+    """Return the SQL clause that defines an index, for CREATE TABLE or ALTER TABLE ... ADD."""
     if index.is_columnar:
         raise UsageError(
             f"the table has an index {index.name.text!a} of a kind that only TiFlash supports"
@@ -412,7 +415,10 @@ def _ttl(ttl: TimeToLive) -> str:
 def _partition(partition: Partition) -> str:
     how = _PARTED_BY.get(partition.type)
     if how is None:
-        raise UsageError(f"the table has the unknown partitioning type {partition.type}")
+        raise UsageError(
+            f"the table has the unknown partitioning type {partition.type}, which bkctl "
+            "cannot write as SQL"
+        )
     definitions = partition.definitions or []
     columns = ", ".join(quoted(each.text) for each in partition.columns or ())
     if how == "KEY":
@@ -431,7 +437,7 @@ def _partition(partition: Partition) -> str:
 
 
 def _without_outer_parentheses(expression: str) -> str:
-    """Remove the pair that TiDB puts around an operation each time it stores the expression."""
+    """Remove the parentheses that TiDB adds around a partitioning expression when it stores it."""
     depth = 0
     for token in _TOKEN.finditer(expression) if expression.startswith("(") else ():
         depth += {"(": 1, ")": -1}.get(token[0], 0)

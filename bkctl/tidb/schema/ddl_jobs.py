@@ -57,7 +57,7 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def creates_tables(self) -> bool:
-        """Whether all of `resulting_ids` are new."""
+        """Whether the job creates its tables and partitions under new IDs, as TRUNCATE does."""
         return self.type in _CREATE | _REPARTITION or self.type == _TRUNCATE_TABLE
 
     @property
@@ -77,11 +77,16 @@ class DdlJob(Struct, frozen=True):
 
 
 def decode_jobs(data: bytes, source: str) -> list[DdlJob]:
-    """Decode one job or a JSON array of jobs. Raise CorruptionError, naming `source`."""
+    """Decode the JSON of one TiDB DDL job, or of an array of jobs.
+
+    Raise CorruptionError if it is invalid. `source` names the data in that error.
+    """
     try:
         decoded = _DECODER.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
-        raise CorruptionError(f"{source}: invalid DDL job ({e})") from None
+        raise CorruptionError(
+            f"{source}: cannot read TiDB's DDL history: invalid DDL job ({e})"
+        ) from None
     return [decoded] if isinstance(decoded, DdlJob) else decoded or []
 
 

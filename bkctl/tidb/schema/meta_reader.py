@@ -88,7 +88,10 @@ class TableInfo(Struct, frozen=True, dict=True):
         for column in _objects(self.document, "cols"):
             if _name(column, "name", b"column").lower() == name:
                 return _id(column, b"column")
-        raise CorruptionError(f"table {self.full_name}: its schema has no column {name}")
+        raise CorruptionError(
+            f"table {self.full_name}: cannot read the table, because its schema has no column "
+            f"{name}"
+        )
 
     @property
     def full_name(self) -> str:
@@ -123,7 +126,8 @@ class SchemaReader:
         for field, value in self._fields(_POLICIES):
             if value[:1] != b"\0":
                 raise CorruptionError(
-                    f"schema {field!a}: the placement policy has an unknown format version"
+                    f"schema {field!a}: the placement policy has an unknown format version; it is "
+                    "corrupt or was written by a newer TiDB"
                 )
             yield value[1:]
 
@@ -155,7 +159,10 @@ class SchemaReader:
                 yield read(database, value, field_of(raw_key, _hash_of(database)))
 
     def read_counters(self) -> None:
-        """Read the counters in all databases, because a renamed table can have them in several."""
+        """Load the ID counters, such as AUTO_INCREMENT, of all tables from TiDB's meta keys.
+
+        All databases are read, because a renamed table can have counters in several.
+        """
         for database in self.databases:
             self._read_counters_in(database.id)
 
@@ -217,9 +224,13 @@ def _parse(data: bytes, field: bytes) -> Document:
     try:
         document = loads(data, _MAX_VALUES)
     except ValueError as e:
-        raise CorruptionError(f"schema {field!a}: the definition is not valid JSON ({e})") from None
+        raise CorruptionError(
+            f"schema {field!a}: TiDB's metadata is corrupt: the definition is not valid JSON ({e})"
+        ) from None
     if not isinstance(document, dict):
-        raise CorruptionError(f"schema {field!a}: the definition is not a JSON object")
+        raise CorruptionError(
+            f"schema {field!a}: TiDB's metadata is corrupt: the definition is not a JSON object"
+        )
     return document
 
 
@@ -243,7 +254,9 @@ def _table_or_problem(database: DatabaseInfo, data: bytes, field: bytes) -> Tabl
 def _id(document: Document, field: bytes) -> int:
     number = document.get("id")
     if not isinstance(number, int) or not 0 < number < 1 << 63:
-        raise CorruptionError(f"schema {field!a}: the definition has no valid ID")
+        raise CorruptionError(
+            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no valid ID"
+        )
     return number
 
 
@@ -251,12 +264,14 @@ def _name(document: Document, member: str, field: bytes) -> str:
     name = document.get(member)
     text = name.get("O") if isinstance(name, dict) else None
     if not isinstance(text, str):
-        raise CorruptionError(f"schema {field!a}: the definition has no name")
+        raise CorruptionError(
+            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no name"
+        )
     return text
 
 
 def _objects(document: Document, member: str) -> list[Document]:
-    """Return the JSON objects in a list member, or [] if the member is null or missing."""
+    """Return the objects in the JSON array `document[member]`, or [] if it is null or missing."""
     entries = document.get(member)
     return [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
 
@@ -271,5 +286,6 @@ def _number(value: bytes, field: bytes) -> int:
         return int(value)
     except ValueError:
         raise CorruptionError(
-            f"schema {field!a}: the ID counter {value[:40]!a} is not a number"
+            f"schema {field!a}: TiDB's metadata is corrupt: the ID counter {value[:40]!a} is not "
+            "a number"
         ) from None

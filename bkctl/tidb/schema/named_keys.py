@@ -56,8 +56,9 @@ class NamedKeys:
         return cls(table for database in found for table in schemas.tables(database))
 
     def key(self, text: str) -> bytes:
-        """Return the raw user key for a named key; raise UsageError if it is
-        invalid or ambiguous.
+        """Convert a key written with a table name, such as `shop.orders_r625`, to a raw user key.
+
+        Raise UsageError if the text is invalid or matches several tables.
         """
         meanings = list(self._meanings(text))
         found = [each for each in meanings if each.raw_key is not None]
@@ -76,9 +77,10 @@ class NamedKeys:
         return found[0].raw_key
 
     def key_range(self, text: str) -> tuple[bytes, bytes] | None:
-        """Return the key range of the named table, its rows (`_r`) or an index; otherwise None.
+        """Return the key range of the table, table rows (`_r`) or index that `text` names.
 
-        Raise UsageError for a table whose partitions are not adjacent in the key space.
+        Return None if the text names something else, such as a single row. Raise UsageError for a
+        table whose partitions are not adjacent in the key space.
         """
         for each in self._meanings(text):
             if each.raw_key is not None and (part := part_of(each.raw_key)) is not None:
@@ -103,7 +105,7 @@ def may_be_in(database: str, texts: Sequence[str]) -> bool:
 
 
 def _strip_name(name: str, text: str) -> str | None:
-    """Return the rest of `text` after the case-insensitive prefix `name`, or None without it."""
+    """Remove the prefix `name` from `text`, ignoring case; return None if it has no such prefix."""
     return text[len(name) :] if text[: len(name)].lower() == name.lower() else None
 
 

@@ -38,9 +38,10 @@ def restart_statements(table: Table, name: str) -> list[str]:
 
 
 def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
-    """Return whether a sequence has cycled onto other values than those that follow its start.
+    """Return whether a CYCLE sequence has wrapped around and no longer steps from its START value.
 
-    After its first round, a sequence counts from MINVALUE, or from MAXVALUE if it descends.
+    After its first round, a sequence counts from MINVALUE, or from MAXVALUE if it descends. That
+    matters only if START is not a multiple of the increment away from that bound.
     """
     bound = sequence.min_value if sequence.increment > 0 else sequence.max_value
     if not sequence.is_cycle or (sequence.start - bound) % sequence.increment == 0:

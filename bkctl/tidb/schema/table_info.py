@@ -130,7 +130,10 @@ class PartitionDefinition(Struct, frozen=True):
 
 
 class Partition(Struct, frozen=True):
-    """A table's partitioning; if `enable` is False, TiDB ignored it when creating the table."""
+    """A table's PARTITION BY definition.
+
+    If `enable` is False, TiDB ignored the clause and the table is not partitioned.
+    """
 
     type: int
     expr: str = ""

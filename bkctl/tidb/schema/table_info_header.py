@@ -78,15 +78,19 @@ def read_name(data: bytes) -> str | None:
 
 
 def read_head(data: bytes, field: bytes) -> TableHead:
-    """Decode the IDs and names in a TableInfo; raise CorruptionError, naming
-    `field`, if invalid.
+    """Decode only the IDs and names of a table, its partitions and its indexes from TableInfo JSON.
+
+    Raise CorruptionError if the JSON is invalid. `field` names the meta entry in that error.
     """
     try:
         head = _DECODER.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(
-            f"schema {field!a}: the definition is not a valid TableInfo ({e})"
+            f"schema {field!a}: the definition is not a valid TableInfo ({e}); it is corrupt or "
+            "was written by a newer TiDB"
         ) from None
     if not 0 < head.id < 1 << 63:
-        raise CorruptionError(f"schema {field!a}: the definition has no valid ID")
+        raise CorruptionError(
+            f"schema {field!a}: TiDB's metadata is corrupt: the definition has no valid ID"
+        )
     return head

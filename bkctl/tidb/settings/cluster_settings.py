@@ -1,4 +1,4 @@
-"""Finds the settings in TiDB's meta keys that restoring those keys alone does not handle.
+"""Finds the TiDB settings that need further action after TiDB's meta keys have been restored.
 
 Resource groups, placement policies, TiFlash replicas and table attributes take effect through PD,
 which no backup contains. TTL tables need attention for the opposite reason: their jobs start as
@@ -31,7 +31,10 @@ _DECODE_ERRORS = (ValueError, msgspec.MsgspecError, RecursionError)
 
 
 class PolicyUse(Struct, frozen=True):
-    """A table (with the IDs of its partitions after its own) or a partition that has a policy."""
+    """A table or partition that has a placement policy.
+
+    For a table, `physical_ids` has the table ID followed by the IDs of its partitions.
+    """
 
     name: str
     physical_ids: tuple[int, ...]
@@ -54,10 +57,11 @@ class TtlTable(Struct, frozen=True):
 
 
 class ClusterSettings(Struct, frozen=True):
-    """The settings found; `policy_uses` is keyed by policy ID.
+    """The TiDB settings in a backup that need further action after its keys are restored.
 
-    `unreadable_tables` are messages about table schemas that could not be read, and `problems`
-    are messages about other metadata that could not be interpreted.
+    `policy_uses` is keyed by placement policy ID. `unreadable_tables` are messages about table
+    schemas that could not be read, and `problems` are messages about other metadata that could not
+    be interpreted.
     """
 
     resource_groups: list[ResourceGroup] = field(default_factory=list)
@@ -94,7 +98,7 @@ class _Ttl(Struct, frozen=True):
 
 
 class _TableSettings(Struct, frozen=True):
-    """The few fields of a TableInfo that matter here, so that no other field can be an obstacle."""
+    """The placement, TiFlash, TTL and AUTO_ID_CACHE fields of a table's definition."""
 
     policy_ref_info: _PolicyReference | None = None
     partition: _Partitioning | None = None
@@ -104,7 +108,10 @@ class _TableSettings(Struct, frozen=True):
 
 
 def read_cluster_settings(records: Records) -> ClusterSettings:
-    """Read the settings; metadata that cannot be interpreted is reported in the result."""
+    """Read resource groups, placement policies and table settings from TiDB's meta keys.
+
+    Metadata that cannot be interpreted is reported in the result instead of raising an error.
+    """
     settings = ClusterSettings()
     problems = settings.problems
     try:
@@ -132,7 +139,9 @@ def disable_ttl(table_info: bytes) -> bytes:
         members = msgspec.json.decode(table_info, type=dict[str, Raw])
         ttl = msgspec.json.decode(members.get("ttl_info", b"null"), type=dict[str, Raw])
     except _DECODE_ERRORS as e:
-        raise CorruptionError(f"the table's schema has no valid TTL settings ({e})") from None
+        raise CorruptionError(
+            f"cannot disable TTL: the table's schema has no valid TTL settings ({e})"
+        ) from None
     members["ttl_info"] = Raw(msgspec.json.encode(ttl | {"enable": False}))
     return msgspec.json.encode(members)
 
@@ -140,7 +149,11 @@ def disable_ttl(table_info: bytes) -> bytes:
 def _read_hash(
     records: Records, key: bytes, kind: type[_Stored], label: str, problems: list[str]
 ) -> Iterator[_Stored]:
-    """Yield the public entries of a hash whose values are a version byte followed by JSON."""
+    """Yield the resource groups or placement policies stored in the TiDB meta hash `key`.
+
+    Entries that are being created or dropped are skipped. Messages about unreadable entries and
+    unknown options are appended to `problems`.
+    """
     for raw_key, value in records(*hash_range(key)):
         try:
             if value[:1] != b"\0":
@@ -162,7 +175,7 @@ def _read_hash(
 
 
 def _unknown_options(document: Mapping[str, object], known: Struct) -> Iterator[str]:
-    """Yield the names of the members that are set in `document` but are no field of `known`."""
+    """Yield the names of the JSON fields that are set in `document` but not defined in `known`."""
     for name, value in document.items():
         if name not in known.__struct_fields__:
             if value:

@@ -78,7 +78,7 @@ class LabelConstraint(Struct, frozen=True, order=True):
 
 
 class Rule(Struct, frozen=True):
-    """A number of replicas with one role, on stores that meet all constraints."""
+    """A PD placement rule: `count` replicas with one role, on stores that meet all constraints."""
 
     role: str
     count: int
@@ -99,7 +99,10 @@ class Rule(Struct, frozen=True):
 
 
 def derive_rules(policy: PlacementPolicy) -> tuple[Rule, ...]:
-    """Return the rules that TiDB derives from a policy; raises UnsupportedPolicyError."""
+    """Return the PD placement rules that TiDB derives from a placement policy.
+
+    Raise UnsupportedPolicyError if bkctl cannot derive them with certainty.
+    """
     uses_constraints = (
         policy.constraints
         or policy.leader_constraints
@@ -154,14 +157,16 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
         return
     regions = sorted(each.strip() for each in listed.split(","))
     if primary not in regions:
-        raise UnsupportedPolicyError("PRIMARY_REGION is not one of REGIONS")
+        raise UnsupportedPolicyError("the policy's PRIMARY_REGION is not one of its REGIONS")
     schedule = policy.schedule.lower()
     if schedule in ("", "even"):
         in_primary = -(-replicas // len(regions))
     elif schedule == "majority_in_primary":
         in_primary = replicas // 2 + 1
     else:
-        raise UnsupportedPolicyError(f"bkctl does not know the schedule {policy.schedule!r}")
+        raise UnsupportedPolicyError(
+            f"bkctl does not know the schedule {policy.schedule!r} in the policy's SCHEDULE option"
+        )
     regions.remove(primary)
     at_home = (LabelConstraint("region", "in", (primary,)),)
     elsewhere = (LabelConstraint("region", "in", tuple(regions)),) if regions else ()
@@ -189,7 +194,10 @@ def _constraint_rules(policy: PlacementPolicy) -> Iterator[Rule]:
 
 
 def _role_rules(role: str, count: int, text: str, common: list[str]) -> list[Rule]:
-    """Return one rule for a list of constraints, or one per entry of a dictionary."""
+    """Return the placement rules for the replicas of one role, given its constraints in `text`.
+
+    A YAML list gives one rule for `count` replicas. A YAML dictionary gives one rule per entry.
+    """
     if not _is_dictionary(text):
         return [Rule(role, count, _parse_constraints(_parse_list(text) + common))]
     if not _DICTIONARY.fullmatch(text.strip()):
@@ -204,10 +212,10 @@ def _role_rules(role: str, count: int, text: str, common: list[str]) -> list[Rul
 
 
 def _merge(rules: Sequence[Rule]) -> list[Rule]:
-    """Drop empty rules, and add up those with the same role and constraints.
+    """Combine placement rules with the same role and constraints, and drop those without replicas.
 
-    If only the leader's set of constraints has replicas that may lead, its replicas are all plain
-    voters, because the leader cannot be anywhere else.
+    If all replicas that may become leader have the same constraints, no separate leader rule is
+    needed, and the leader and followers with those constraints become voters.
     """
     rules = [rule for rule in rules if rule.count > 0]
     may_lead = {frozenset(rule.constraints) for rule in rules if rule.role in (_LEADER, _VOTER)}
@@ -255,4 +263,6 @@ def _unquote(scalar: str) -> str:
 
 
 def _unsupported_syntax(text: str) -> UnsupportedPolicyError:
-    return UnsupportedPolicyError(f"bkctl does not support the syntax of {text!r}")
+    return UnsupportedPolicyError(
+        f"bkctl does not support the syntax of {text!r} in the placement policy"
+    )

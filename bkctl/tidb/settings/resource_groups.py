@@ -29,7 +29,7 @@ class QueryLimit(Struct, frozen=True):
 
 
 class Background(Struct, frozen=True):
-    """The BACKGROUND option."""
+    """The BACKGROUND option of a resource group, which limits background tasks."""
 
     job_types: list[str] | None = None
     utilization_limit: int = 0

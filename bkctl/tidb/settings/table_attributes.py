@@ -55,9 +55,10 @@ class _Job(Struct, frozen=True):
 
 
 def read_attributes(records: Records, report: Callable[[str], None]) -> dict[int, Attributes]:
-    """Return attributes by physical table ID; the IDs of dropped tables may be among them.
+    """Replay TiDB's DDL history, and return the ATTRIBUTES of each table and partition by its ID.
 
-    `report` receives a message for each relevant job that cannot be interpreted.
+    The result may include dropped tables. `report` receives a message for each relevant DDL job
+    that cannot be interpreted.
     """
     found: dict[int, Attributes] = {}
     for _, value in records(*hash_range(b"DDLJobHistory")):
@@ -87,7 +88,10 @@ def _physical_ids(table: TableHead) -> dict[str, int]:
 
 
 def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) -> bool:
-    """Apply `… [PARTITION name] ATTRIBUTES [=] value`; return False for any other form."""
+    """Update `found` with the attributes that a DDL job's `ALTER TABLE … ATTRIBUTES` set.
+
+    Return False if the statement cannot be interpreted.
+    """
     tokens = [match[0] for match in _TOKEN.finditer(job.query) if not match["comment"]]
     if len(tokens) < 3 or tokens[-2].upper() != "ATTRIBUTES":
         return False

@@ -24,7 +24,10 @@ _SECONDS = _table(f":{second:02}." for second in range(64))
 
 
 def moment_lines(packed: U64, *, has_fraction: bool) -> U8:
-    """Format packed datetimes as rows of `YYYY-MM-DD HH:MM:SS.`, with an optional fraction."""
+    """Format TiDB's 64-bit datetime values as a byte matrix with one line of text per value.
+
+    Each line is `YYYY-MM-DD HH:MM:SS.`, followed by the fraction if `has_fraction` is set.
+    """
     months = packed >> 46
     years = months // 13
     lines = np.empty((len(packed), 7 if has_fraction else 5), "<u4")

@@ -178,7 +178,10 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
         return _vector_texts(values)
     if kind.kind in TEXTS:
         return values
-    raise CorruptionError(f"column {column.name.text!a} has the unknown type {kind.kind}")
+    raise CorruptionError(
+        f"column {column.name.text!a} has the unknown type {kind.kind}, so bkctl cannot "
+        "decode its values"
+    )
 
 
 def real_texts(numbers: Reals, *, is_single: bool, is_short: bool = True) -> ByteStrings:

@@ -55,10 +55,11 @@ def stored_default(column: Column) -> StoredValue | None:
 
 
 def with_read_time(table: Table, ts: int) -> Table:
-    """Return the table with the defaults that depend on the time of reading fixed at the TSO `ts`.
+    """Return the table with CURRENT_DATE and CURRENT_TIMESTAMP for old rows fixed at the TSO `ts`.
 
-    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in all older rows. They
-    get the date in UTC at `ts`, which is what a query at that time returned.
+    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in all rows that are
+    older than the column. Those rows get the date in UTC at `ts`, which is what a query at that
+    time returned.
     """
     if not any(map(_depends_on_read_time, table.cols or ())):
         return table
@@ -74,12 +75,17 @@ def with_read_time(table: Table, ts: int) -> Table:
 
 
 def describe_read_time(table: Table, ts: int) -> Iterator[str]:
-    """Yield a note for each column whose older rows get their value from `with_read_time`."""
+    """Yield a note for each column in which older rows get the date or time of the TSO `ts`.
+
+    These are the columns that were added with the default CURRENT_DATE or CURRENT_TIMESTAMP.
+    """
     for column, fixed in zip(table.columns, with_read_time(table, ts).columns, strict=True):
         if column != fixed:
             yield (
-                f"rows that are older than column {column.name.text!a} have {fixed.origin_default} "
-                "(UTC) in it; TiDB stores no value for them and shows the time of each query"
+                f"rows that are older than column {column.name.text!a} have "
+                f"{fixed.origin_default} (UTC) in it, because the column was added with the "
+                "current date or time as its default. TiDB stores no value for those rows and "
+                "shows the time of each query"
             )
 
 

@@ -34,35 +34,35 @@ class StoredValue(Struct, frozen=True):
 
 
 def text(data: bytes) -> StoredValue:
-    """Encode a string or binary value."""
+    """Encode a string or binary column value in both of TiDB's row formats."""
     return StoredValue(data, bytes([_TEXT]) + encode_zigzag(len(data)) + data)
 
 
 def json(data: bytes) -> StoredValue:
-    """Encode a binary JSON document, which must start with its type code."""
+    """Encode binary JSON, which must start with its type code, in both of TiDB's row formats."""
     return _both(_JSON, data)
 
 
 def vector(data: bytes) -> StoredValue:
-    """Encode a vector, whose bytes must start with its length."""
+    """Encode a VECTOR value, which must start with its length, in both of TiDB's row formats."""
     return _both(_VECTOR, data)
 
 
 def signed(number: int) -> StoredValue:
-    """Encode a signed integer."""
+    """Encode a signed integer in both of TiDB's row formats."""
     size = next(size for size in (1, 2, 4, 8) if -(1 << size * 8 - 1) <= number < 1 << size * 8 - 1)
     data = number.to_bytes(size, "little", signed=True)
     return StoredValue(data, bytes([_SIGNED]) + encode_zigzag(number))
 
 
 def unsigned(number: int) -> StoredValue:
-    """Encode an unsigned integer."""
+    """Encode an unsigned integer in both of TiDB's row formats."""
     size = next(size for size in (1, 2, 4, 8) if 0 <= number < 1 << size * 8)
     return StoredValue(number.to_bytes(size, "little"), bytes([_UNSIGNED]) + encode_uvarint(number))
 
 
 def real(number: float) -> StoredValue:
-    """Encode a floating-point number."""
+    """Encode a FLOAT or DOUBLE value in both of TiDB's row formats."""
     (bits,) = struct.unpack(">Q", struct.pack(">d", number + 0.0))  # -0 is 0
     stored = bits ^ (1 << 64) - 1 if bits >> 63 else bits | 1 << 63
     return _both(_REAL, stored.to_bytes(8, "big"))
@@ -74,10 +74,10 @@ def rounded(number: Decimal, scale: int) -> Decimal:
 
 
 def decimal(number: Decimal, precision: int, scale: int) -> StoredValue:
-    """Encode a DECIMAL(precision, scale); raise InvalidOperation if the number does not fit.
+    """Encode a DECIMAL(precision, scale) value in both of TiDB's row formats.
 
-    Groups of nine digits take four bytes. The shorter leftover group comes first in the integer
-    part and last in the fraction.
+    Raise InvalidOperation if the number does not fit. Groups of nine digits take four bytes. The
+    shorter leftover group comes first in the integer part and last in the fraction.
     """
     number = rounded(number, scale)
     digits = f"{number.copy_abs():f}"

@@ -43,7 +43,10 @@ def number_texts(
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:
-    """Slice each row of `lines` from `firsts` to `ends`, with a minus sign before negative ones."""
+    """Extract the formatted number at `firsts:ends` from each row of the byte matrix `lines`.
+
+    A minus sign is put before each number for which `is_negative` is set.
+    """
     rows = np.flatnonzero(is_negative)
     firsts[rows] -= 1
     lines[rows, firsts[rows]] = ord("-")

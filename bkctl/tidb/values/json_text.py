@@ -42,14 +42,17 @@ _VAR_STRING = 253
 
 
 class TypedValue(NamedTuple):
-    """A value that JSON text can only show as a string: its path, and SQL that evaluates to it."""
+    """A date, time or binary value in a JSON document, whose type JSON text cannot express.
+
+    `path` is its JSON path, and `expression` is SQL that evaluates to the value.
+    """
 
     path: str
     expression: str
 
 
 def json_text(stored: bytes) -> str:
-    """Return the document as TiDB displays it; raise CorruptionError if it is invalid."""
+    """Convert TiDB's binary JSON to text as TiDB displays it; raise CorruptionError if invalid."""
     try:
         return _Document(stored, _FIXED).text()
     except (IndexError, struct.error, UnicodeDecodeError):
@@ -57,10 +60,11 @@ def json_text(stored: bytes) -> str:
 
 
 def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
-    """Return text that parses to the same document, and the values whose types text cannot keep.
+    """Convert TiDB's binary JSON to text that can be loaded back as the same document.
 
-    TiDB displays the DOUBLE 10.0 as 10, which parses to an INTEGER; this text has 10.0.
-    Raise CorruptionError if the document is invalid.
+    Also return the dates, times and binary values in it, whose types text cannot express. TiDB
+    displays the DOUBLE 10.0 as 10, which parses to an INTEGER, so this text has 10.0. Raise
+    CorruptionError if the document is invalid.
     """
     try:
         document = _Document(stored, _FIXED_FOR_LOADING)
@@ -100,8 +104,9 @@ class _Document:
         self.has_typed_values = False
 
     def text(self) -> str:
-        """Return the document as text, without recursion: it may be nested thousands of levels
-        deep.
+        """Return the document as JSON text.
+
+        This does not use recursion, because a document may be nested thousands of levels deep.
         """
         shown: list[str] = []
         pending: list[str | tuple[int, int]] = [(self._data[0], 1)]
@@ -138,8 +143,9 @@ class _Document:
                 )
 
     def _container(self, kind: int, at: int) -> list[str | tuple[int, int]]:
-        """Return a container's text pieces and nested containers (type,
-        offset), in reverse order.
+        """Format one level of a JSON object or array, and return the fragments in reverse order.
+
+        A fragment is either text, or the type and offset of a nested object or array to format.
         """
         (count,) = _COUNT.unpack_from(self._data, at)
         if not count:
@@ -204,7 +210,9 @@ def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
     named, first = [], int.from_bytes(places[:4], "little")
     for begin, size in _NAME.iter_unpack(places):
         if begin < first or begin - first + size > len(text):
-            raise CorruptionError("a JSON document has an invalid key offset")
+            raise CorruptionError(
+                "a JSON document has an invalid key offset, so its keys cannot be read"
+            )
         named.append(f', "{_escaped(text[begin - first :][:size])}": ')
     return ("{" + named[0][2:], *named[1:])
 

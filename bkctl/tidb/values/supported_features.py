@@ -27,7 +27,7 @@ class UnsupportedTableError(UsageError):
 
 
 class _Layout(Struct, frozen=True):
-    """The known fields of one kind of object.
+    """The JSON fields that bkctl knows for one kind of TiDB schema object, such as a column.
 
     `limits` has the highest known value of each version or enumeration, and `children` has the
     layouts of nested objects.
@@ -107,10 +107,10 @@ def read_known_model(document: Document) -> Table:
 
 
 def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], Document]) -> Table:
-    """Read a table that is to be recreated from its definition and rows.
+    """Parse the definition of a table to export or restore, and check that bkctl can re-create it.
 
-    Raise UnsupportedTableError if bkctl cannot write its CREATE statement, or the default values
-    of rows that are older than a column.
+    Raise UnsupportedTableError if bkctl cannot write its CREATE statement, or the default values of
+    rows that are older than a column.
     """
     try:
         if info.problem:

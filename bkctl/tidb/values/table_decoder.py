@@ -34,9 +34,10 @@ def data_columns(table: Table) -> list[Column]:
 
 
 class TableRows:
-    """A batch of a table's rows: `handles` are the suffixes of their keys, `rows` their values.
+    """Decodes a batch of a table's rows, one column at a time.
 
-    Raises DamagedRowError for a row that does not match the table's definition.
+    `handles` has the row ID or primary key that ends each row's key, and `rows` has the stored
+    values. A row that does not match the table's definition raises DamagedRowError.
     """
 
     def __init__(self, table: Table, handles: ByteStrings, rows: ByteStrings) -> None:
@@ -46,7 +47,10 @@ class TableRows:
         return len(self._rows)
 
     def cells(self, column: Column) -> ColumnCells:
-        """Return a column's values, taking those not in the row from the key or the default."""
+        """Return a column's values for all rows.
+
+        If a row does not store the column, the value comes from its key or the column's default.
+        """
         cells = self._rows.cells(column.id)
         if not cells.is_missing.any():
             return ColumnCells(cells.values, cells.is_null)
