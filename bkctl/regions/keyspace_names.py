@@ -35,7 +35,9 @@ def fetch_keyspace_id(urls: str, name: str, tls: Tls | None = None) -> int:
         fields = document if isinstance(document, dict) else {}
         number = fields.get("id")
         if not isinstance(number, int) or isinstance(number, bool):
-            raise ValueError("the response contains no keyspace ID; is this PD?")
+            raise ValueError(
+                "the response contains no keyspace ID, so the server is probably not PD"
+            )
         if not 0 <= number <= MAX_KEYSPACE_ID:
             raise ValueError(f"the response contains the invalid keyspace ID {number}")
         if fields.get("name", name) != name:

@@ -49,4 +49,4 @@ def _read(document: object) -> list[Region]:
     try:
         return pd.parse(json.dumps(document), "the response")
     except RegionMapError as e:
-        raise ValueError(f"{e}; is this PD?") from None
+        raise ValueError(f"{e}; check that --pd is the address of a PD server") from None

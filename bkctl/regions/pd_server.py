@@ -130,7 +130,9 @@ def _parse(answer: bytes) -> object:
     try:
         return loads(answer)
     except ValueError:
-        raise ValueError("the response is not valid JSON; is this PD?") from None
+        raise ValueError(
+            "the response is not valid JSON, so the server is probably not PD"
+        ) from None
 
 
 def _fetch(query: _Request, seconds: float) -> bytes:
@@ -205,7 +207,10 @@ def _read(answer: requests.Response, end: float) -> bytes:
     for piece in answer.iter_content(_CHUNK):
         content += piece
         if len(content) > _MAX_ANSWER:
-            raise ValueError(f"the response has more than {_MAX_ANSWER:,} bytes; is this PD?")
+            raise ValueError(
+                f"the response has more than {_MAX_ANSWER:,} bytes, so the server is probably "
+                "not PD"
+            )
         if time.monotonic() > end:
             raise ValueError("PD did not finish its response in time")
     return bytes(content)

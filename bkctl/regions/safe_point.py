@@ -31,5 +31,7 @@ def fetch_gc_safe_point(urls: str, tls: Tls | None = None) -> int:
 def _point(document: object) -> int:
     point = document.get("gc_safe_point") if isinstance(document, dict) else None
     if not isinstance(point, int) or isinstance(point, bool) or not 0 <= point < 1 << 64:
-        raise ValueError("the response contains no valid gc_safe_point; is this PD?")
+        raise ValueError(
+            "the response contains no valid gc_safe_point, so the server is probably not PD"
+        )
     return point

@@ -41,5 +41,7 @@ class PdConfig(Struct, frozen=True):
 
 def _read_enabled(document: object) -> bool:
     if not isinstance(document, dict):
-        raise ValueError("the answer contains no replication settings; is this PD?")
+        raise ValueError(
+            "the answer contains no replication settings, so the server is probably not PD"
+        )
     return document.get("enable-placement-rules") in ("true", True)

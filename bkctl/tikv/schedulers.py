@@ -155,11 +155,15 @@ def _names(document: object) -> list[str]:
     if document is None:
         return []
     if not isinstance(document, list) or not all(isinstance(name, str) for name in document):
-        raise ValueError("the response is not a list of schedulers; is this PD?")
+        raise ValueError(
+            "the response is not a list of schedulers, so the server is probably not PD"
+        )
     return document
 
 
 def _settings(document: object) -> dict[str, object]:
     if not isinstance(document, dict):
-        raise ValueError("the response contains no scheduling settings; is this PD?")
+        raise ValueError(
+            "the response contains no scheduling settings, so the server is probably not PD"
+        )
     return document

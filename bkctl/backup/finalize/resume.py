@@ -122,7 +122,9 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
     Also raise it if the backup does not exist or is already complete.
     """
     if backup_dir.is_complete():
-        raise UsageError(f"{backup_dir.where} is complete; there is nothing to resume")
+        raise UsageError(
+            f"{backup_dir.where} is already a complete backup; there is nothing to resume"
+        )
     claim = backup_dir.read_claim()
     if claim is None:
         raise UsageError(

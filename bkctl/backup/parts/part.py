@@ -136,7 +136,7 @@ def check_request(request: BackupRequest) -> None:
             "--filter cannot be used with --part, which backs up all tables; remove --filter"
         )
     if request.resume:
-        raise UsageError("--part resumes automatically; remove --resume")
+        raise UsageError("a backup with --part resumes automatically; remove --resume")
     if request.source.raft_log is not RaftLogMode.COMMITTED:
         raise UsageError(
             "--raft-log cannot be used with --part, which applies the Raft log as far as the "

@@ -64,7 +64,9 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
     """
     backup_dir = parts_folder.backup_dir
     if backup_dir.is_complete():
-        raise UsageError(f"{backup_dir.where} is complete; there is nothing to seal")
+        raise UsageError(
+            f"{backup_dir.where} is already a complete backup; there is nothing to seal"
+        )
     claim = backup_dir.read_claim()
     if claim is None:
         raise UsageError(

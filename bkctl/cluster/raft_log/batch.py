@@ -275,9 +275,9 @@ def check_sums(stored: memoryview, header: BatchHeader, signature: int) -> None:
     items_at, items_end = header.items_at, header.size - CHECKSUM_SIZE
     crc = zlib.crc32(stored[items_at:items_end]) ^ signature
     if crc != int.from_bytes(stored[items_end:], "little"):
-        raise CorruptionError("the checksum of the log batch's items is wrong")
+        raise CorruptionError("the checksum of the Raft log batch's items is wrong")
     entries_end = items_at - CHECKSUM_SIZE
     if entries_end > HEADER.size:
         crc = zlib.crc32(stored[HEADER.size : entries_end])
         if crc != int.from_bytes(stored[entries_end:items_at], "little"):
-            raise CorruptionError("the checksum of the log batch's entries is wrong")
+            raise CorruptionError("the checksum of the Raft log batch's entries is wrong")

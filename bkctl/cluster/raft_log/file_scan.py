@@ -152,9 +152,9 @@ class Walk:
         file = self._file
         items_at, end = pos + header.items_at, pos + header.size
         if checksum(file, items_at, end) != self.signature:
-            raise CorruptionError("the checksum of the log batch's items is wrong")
+            raise CorruptionError("the checksum of the Raft log batch's items is wrong")
         if header.items_at > HEADER.size and checksum(file, pos + HEADER.size, items_at) != 0:
-            raise CorruptionError("the checksum of the log batch's entries is wrong")
+            raise CorruptionError("the checksum of the Raft log batch's entries is wrong")
         return _items(file.read_at(items_at, header.size - header.items_at - CHECKSUM_SIZE))
 
     def _bytes(self, pos: int, size: int) -> memoryview:

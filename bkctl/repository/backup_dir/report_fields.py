@@ -40,12 +40,12 @@ def _time(text: object) -> float:
         raise ValueError("Expected a time as an RFC 3339 string")
     time = datetime.fromisoformat(text.replace("Z", "+00:00"))
     if time.tzinfo is None:
-        raise ValueError("the time has no time zone")
+        raise ValueError("a time in the report has no time zone")
     try:
         # Some times near the limits of the calendar cannot be represented in UTC.
         return datetime.fromtimestamp(time.timestamp(), timezone.utc).timestamp()
     except (OverflowError, OSError):
-        raise ValueError("the time is out of range") from None
+        raise ValueError("a time in the report is out of range") from None
 
 
 def _sized(text: str, *sizes: int) -> bytes:

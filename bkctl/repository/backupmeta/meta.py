@@ -191,7 +191,9 @@ def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = Non
     def open_object(name: str, iv: bytes) -> AbstractContextManager[StoredObject]:
         assert read_object is not None
         if iv:
-            raise CorruptionError(f"{source}: index object {name} is encrypted")
+            raise CorruptionError(
+                f"{source}: the backup metadata's index object {name} is encrypted"
+            )
         return nullcontext(StoredObject.of_bytes(read_object(name)))
 
     contents = _Contents(lambda: MAX_FILES)

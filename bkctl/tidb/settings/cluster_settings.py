@@ -157,7 +157,7 @@ def _read_hash(
     for raw_key, value in records(*hash_range(key)):
         try:
             if value[:1] != b"\0":
-                raise ValueError("its format version is unknown")
+                raise ValueError("the stored setting's format version is unknown")
             document = msgspec.json.decode(value[1:], type=dict[str, object])
             entry = msgspec.convert(document, kind)
         except _DECODE_ERRORS as e:

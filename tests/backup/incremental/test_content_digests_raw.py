@@ -235,7 +235,7 @@ def test_what_was_deleted_does_not_come_back_where_a_report_is_lost(tmp_path: Pa
     with open_storage(parse_storage(str(repository))) as storage:
         answer = open_chain(storage, "next").get(b"a")
     assert answer.state is KeyState.NOT_COVERED
-    assert "its report.json is missing" in answer.remark
+    assert "its report.json, which records the covered keys, is missing" in answer.remark
 
 
 def test_encrypted_ones_are_compared_with_their_key_only(tmp_path: Path) -> None:

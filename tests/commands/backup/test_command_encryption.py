@@ -27,7 +27,8 @@ from bkctl.backup.worker import main as worker, uploader as saver
 from bkctl.maintain.merge import worker as merge_worker
 from bkctl.maintain.fetch import download as files
 from bkctl.sst.write import writer
-from bkctl.storage import cloud, local
+from bkctl.storage import local
+from bkctl.storage.cloud import backend as cloud
 
 MARK = os.environ["MARK"].encode()
 

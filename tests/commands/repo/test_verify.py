@@ -113,7 +113,9 @@ def test_damage_is_listed_and_is_exit_code_5(repository: Path) -> None:
     name = damage(repository)
     shown = verify("--storage", repository, "--level", "deep")
     assert shown.code == 5
-    assert f"  {name}: at offset 0: the SST file is corrupt: the block's checksum is " in shown.stdout
+    assert (
+        f"  {name}: at offset 0: the SST file is corrupt: the block's checksum is " in shown.stdout
+    )
     assert f"  {name}: the file's SHA-256 does not match backupmeta\n" in shown.stdout
     told = verify("--storage", repository, "--level", "deep", "--json")
     assert told.code == 5

@@ -73,7 +73,8 @@ def test_what_no_statement_has_costs_no_table() -> None:
     files = SchemaFiles([SHOP], tables)
     assert "fast" not in files.texts["shop.t-schema.sql"]
     assert files.notes == [
-        "table shop.t: is created without the indexes fast, because they require TiFlash",
+        "table shop.t: the exported CREATE TABLE omits the indexes fast, because they require "
+        "TiFlash",
         "table shop.odd: the table has a column of type 99, which is unknown to bkctl, so the "
         "export has no CREATE statement for it",
     ]

@@ -207,7 +207,8 @@ def test_files_keep_to_the_backups_window_and_ranges(tmp_path: Path) -> None:
     assert told(made.backup_dir) == [
         f"{made.files[0].name}: the file's time range (9, 100] is not within the backup's "
         "time range (10, 100]",
-        f"{made.files[1].name}: the file's key range ends before it starts, so backupmeta is corrupt",
+        f"{made.files[1].name}: the file's key range ends before it starts, so backupmeta is "
+        "corrupt",
     ]
 
 

@@ -62,7 +62,7 @@ def test_damaged_rows_leave_the_others_readable(reader: ChainReader) -> None:
 def test_a_type_that_is_unknown_is_told(reader: ChainReader) -> None:
     found = entries(reader, "test.later")
     assert [(each.row, each.why_not) for each in found] == [
-        (None, "column 'v' has the unknown type 99")
+        (None, "column 'v' has the unknown type 99, so bkctl cannot decode its values")
     ] * 2
 
 

@@ -64,7 +64,8 @@ def test_keys_too_long_for_columns_are_looked_at_one_by_one() -> None:
     validate_sst(BytesReader(TableBuilder().build([[(internal(key), b"v") for key in keys]])), "f")
     out_of_order = [[(internal(key), b"v") for key in (keys[1], keys[0], keys[2])]]
     assert (
-        what_is_wrong(TableBuilder().build(out_of_order)) == "the SST file is corrupt: the data block's keys do not ascend"
+        what_is_wrong(TableBuilder().build(out_of_order))
+        == "the SST file is corrupt: the data block's keys do not ascend"
     )
 
 
@@ -107,7 +108,9 @@ def test_properties_that_contradict_the_file(changed: dict[str, bytes], what: st
 
 def test_a_block_of_an_unknown_kind() -> None:
     data = TableBuilder().build(BLOCKS, meta={"rocksdb.pr\0perties": encode_block([])})
-    assert what_is_wrong(data).startswith("the SST file is corrupt or unsupported: the metaindex names a block")
+    assert what_is_wrong(data).startswith(
+        "the SST file is corrupt or unsupported: the metaindex names a block"
+    )
 
 
 def with_index(*entries: tuple[bytes, BlockHandle]) -> bytes:

@@ -236,7 +236,8 @@ def test_a_wrong_first_key_in_the_index_is_damage() -> None:
     properties = builder.properties([SOUND], len(builder.out))
     damages = verify(builder.finish([(SOUND[-1][0], value)], properties))
     assert [d.what for d in damages] == [
-        "the SST file is corrupt: the data block's first key differs from the first key in the index"
+        "the SST file is corrupt: the data block's first key differs from the first key in "
+        "the index"
     ]
 
 
@@ -255,7 +256,9 @@ def test_bytes_of_no_block_are_damage() -> None:
     builder.out += b"gap"
     index = [(SOUND[-1][0], varints(handle.offset, handle.size))]
     damages = verify(builder.finish(index, properties))
-    assert [d.what for d in damages] == ["3 bytes of the SST file belong to no block; it may be corrupt"]
+    assert [d.what for d in damages] == [
+        "3 bytes of the SST file belong to no block; it may be corrupt"
+    ]
     data = TableBuilder().build([SOUND])
     assert any(
         "5 bytes of the SST file belong" in d.what

@@ -1,7 +1,8 @@
 """What `br restore full`, `db` and `table` ask of an archive, each rule by itself.
 
 Reads an archive as br does, with nothing but protobuf and JSON. The rules are those of TiDB's
-metautil, snap_client, restore/utils and checksum packages; `docs/br-internals.md` says which is where.
+metautil, snap_client, restore/utils and checksum packages; `docs/br-internals.md` says which is
+where.
 """
 
 from __future__ import annotations

@@ -70,7 +70,9 @@ def test_what_neither_log_has_is_refused_as_tikv_refuses_it(tmp_path: Path) -> N
     cut(kv_log(store), 1_094_083)
     code, report, _ = back_up(store, "one")
     assert code == 3
-    assert "[region 8] the Raft log entry at apply index 246 doesn't exist, may lose data" in str(report)
+    assert "[region 8] the Raft log entry at apply index 246 doesn't exist, may lose data" in str(
+        report
+    )
     assert "corruption" in {error["kind"] for error in report["errors"]}
     assert not list(tmp_path.rglob("backupmeta"))
 
