@@ -291,4 +291,5 @@ def _create_hole(keys: KeySet, lacking: ChainLink, other: ChainLink) -> Hole:
 
 
 def _format_keys(keys: KeyRange) -> str:
-    return f"keys {keys.start_key.hex().upper()} to {keys.end_key.hex().upper() or 'the end'}"
+    start, end = keys.start_key.hex().upper(), keys.end_key.hex().upper()
+    return f"keys {start or 'from the start'} to {end or 'the end'}"
