@@ -211,7 +211,8 @@ def _job_counts(text: str) -> tuple[int, ...]:
     words = [word.strip() for word in text.split(",")]
     if not all(word.isdecimal() and 1 <= int(word[:9]) <= _MAX_JOBS for word in words):
         raise UsageError(
-            f"--jobs {text}: specify numbers of workers from 1 to {_MAX_JOBS}, such as 1,2"
+            f"--jobs {text} is invalid; specify a comma-separated list of worker counts from 1 to "
+            f"{_MAX_JOBS}, such as 1,2"
         )
     return tuple(dict.fromkeys(map(int, words)))
 

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 
 class JobRegion(Protocol):
-    """The Region that a key range belongs to, with the properties that progress listeners need."""
+    """The Region of a key range that is being processed, as reported to progress listeners."""
 
     @property
     def id(self) -> int:
@@ -28,7 +28,11 @@ class JobRegion(Protocol):
 
 
 class JobRange(Protocol):
-    """A key range being processed; its keys are raw user keys, and an empty key means unbounded."""
+    """A key range that a worker is processing, as reported to progress listeners.
+
+    Its start and end keys are unencoded. An empty key means that the range is unbounded on that
+    side.
+    """
 
     @property
     def region(self) -> JobRegion:
@@ -64,11 +68,11 @@ class JobFile(Protocol):
 
 
 class OperationCounts(Struct, frozen=True):
-    """Statistics for one kind of storage operation: its calls, failures, retries, bytes and time.
+    """Statistics for one kind of operation on backup storage, such as reading an object.
 
     `operation` is the name of a method of Storage or RandomReader. `seconds` is the time spent in
-    calls, including retries and backoff. An object's bytes are counted once, however often they
-    were sent. NotFoundError is not counted as a failure.
+    calls, including retries and the delays between them. Bytes that a retry sends again are not
+    counted twice. NotFoundError is not counted as a failure.
     """
 
     operation: str
@@ -93,11 +97,13 @@ class OperationCounts(Struct, frozen=True):
 
 
 class PhaseSeconds(Struct, frozen=True):
-    """The duration in seconds of each phase of backing up a range, using TiKV's phase names.
+    """The time in seconds that each phase of backing up a key range took.
 
-    `snapshot` is opening the store snapshot, which happens for a worker's first range. `scan` is
-    reading records and building files. `save` is finishing, hashing and uploading the files, which
-    runs concurrently with the next scan.
+    The phases have TiKV's names:
+
+    - `snapshot`: opening the store snapshot. This happens only for a worker's first range.
+    - `scan`: reading the records and building the backup files.
+    - `save`: finishing, hashing and uploading the files. This overlaps with the next scan.
     """
 
     snapshot: float = 0.0
@@ -106,10 +112,12 @@ class PhaseSeconds(Struct, frozen=True):
 
 
 class DoneRange(Struct, frozen=True):
-    """A completed range, with its record count, uncompressed size and stored size.
+    """Statistics about a key range that a worker has finished.
 
-    `files` and `seconds` are set only for backups and merges. Small adjacent ranges may be backed
-    up as one: `count` is their number, and `backup_range` spans all of them.
+    `kvs` is the number of key-value pairs, `plain_bytes` their uncompressed size, and `size` their
+    size in storage. `files` and `seconds` are set only for backups and merges. If small adjacent
+    ranges were backed up together, `backup_range` spans them all and `count` says how many there
+    were.
     """
 
     backup_range: JobRange
@@ -122,9 +130,10 @@ class DoneRange(Struct, frozen=True):
 
 
 class Listener:
-    """A receiver of a run's progress events; every method must return promptly and never raise.
+    """A base class for receiving the progress events of an operation such as a backup.
 
-    This base class ignores all events. Subclasses override the methods that they need.
+    It ignores all events, and subclasses override the methods that they need. Every method must
+    return promptly and must not raise.
     """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
@@ -154,7 +163,7 @@ class Listener:
         """Handle the end of the run, successful or not. A progress display stops drawing here."""
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
-        """Handle statistics about storage calls, which add to those reported earlier."""
+        """Receive statistics about the calls to backup storage since the previous report."""
 
 
 class Listeners(Listener):

@@ -62,10 +62,11 @@ class PrivateFolder:
     ) -> None:
         """Create a temporary directory in `base` whose name starts with `prefix`.
 
-        `base` defaults to the system's temporary directory. `making` is a context manager that
-        converts errors during creation, by default to StorageError. `kept` names a subdirectory
-        that can be preserved for the next run. If an earlier run left such a subdirectory, it is
-        reused.
+        `base` defaults to the system's temporary directory. `making` wraps the creation and
+        converts its errors, by default to StorageError.
+
+        `kept` is the name of a subdirectory that `leave` preserves for the next bkctl run. If an
+        earlier run preserved one, it is reused.
         """
         base = Path(base or tempfile.gettempdir())
         self._kept = kept
@@ -95,10 +96,10 @@ class PrivateFolder:
         self._release()
 
     def leave(self) -> None:
-        """Release the temporary directory, but preserve its `kept` subdirectory for the next run.
+        """Clean up the temporary directory, but keep the files that the next bkctl run can reuse.
 
-        All other contents are removed. If that subdirectory is empty or missing, the entire
-        directory is removed.
+        These are the files in the subdirectory that was passed to the constructor as `kept`. If it
+        is empty or missing, the entire temporary directory is removed.
         """
         if self._folder < 0:
             return
@@ -117,10 +118,10 @@ class PrivateFolder:
 
 
 def refuse_work_dir_in(root: str, base: Path | None) -> None:
-    """Raise UsageError if temporary directories in `base` would be inside the repository at `root`.
+    """Raise UsageError if the work directory `base` is inside the backup repository at `root`.
 
-    For callers that write plaintext temporary files for an encrypted repository. `root` is "" if
-    the repository is not local.
+    This keeps plaintext temporary files out of an encrypted repository. `root` is an empty string
+    if the repository is not local.
     """
     real = Path(os.path.realpath(base or tempfile.gettempdir()))
     if root and real.is_relative_to(os.path.realpath(root)):
@@ -132,7 +133,10 @@ def refuse_work_dir_in(root: str, base: Path | None) -> None:
 
 
 def remove_leftovers(base: Path, prefix: str) -> None:
-    """Remove the temporary directories in `base` that killed processes left; keep those in use."""
+    """Remove the temporary directories that killed bkctl processes left behind in `base`.
+
+    Directories that are still in use are kept.
+    """
     ours = re.compile(rf"(\.?){re.escape(prefix)}{_RANDOM}")
     with contextlib.suppress(OSError), _opened_base(base) as parent:
         for name in os.listdir(parent):
@@ -142,11 +146,13 @@ def remove_leftovers(base: Path, prefix: str) -> None:
 
 
 def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int] | None:
-    """Take over an earlier run's temporary directory that still has files in subdirectory `kept`.
+    """Take over a temporary directory in which an earlier bkctl run left files for reuse.
 
-    Return the directory's new path, its descriptor and the descriptor of its locked owner file.
-    Return None if no such directory exists. The directory is renamed so that a subprocess that
-    briefly outlives its killed run cannot write to it.
+    The files must be in its subdirectory `kept`. The directory is renamed, so that a surviving
+    subprocess of the earlier run cannot write to it.
+
+    Return a tuple of the new path, the directory's descriptor and its lock file's descriptor.
+    Return None if there is no such directory.
     """
     ours = re.compile(rf"{re.escape(prefix)}{_RANDOM}")
     names: list[str] = []
@@ -172,7 +178,7 @@ def _reuse_leftover(base: Path, prefix: str, kept: str) -> tuple[Path, int, int]
 
 
 def _clear_except(folder: int, kept: str) -> bool:
-    """Empty a temporary directory, except for its owner file and the subdirectory `kept`.
+    """Empty a temporary directory, except for its lock file and the subdirectory `kept`.
 
     If that subdirectory is empty or missing, remove nothing and return False.
     """

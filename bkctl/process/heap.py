@@ -31,9 +31,9 @@ def keep_memory() -> None:
 
 
 def _ask_for_huge_pages(library: ctypes.CDLL) -> None:
-    """Request 2 MiB pages for the start of the heap, if the kernel provides them on request.
+    """Ask the kernel to use 2 MiB huge pages for the start of the heap, if it supports them.
 
-    Record batches access their buffers randomly, which takes 3 to 7 % longer with small pages.
+    With normal pages, processing batches of records takes 3 to 7 % longer.
     """
     library.malloc.restype = ctypes.c_void_p
     pieces = list(filter(None, [library.malloc(ctypes.c_size_t(_PIECE)) for _ in range(_PIECES)]))

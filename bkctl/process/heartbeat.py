@@ -34,9 +34,10 @@ _current: Heartbeats | None = None
 
 
 def adopt(given: Heartbeats) -> None:
-    """Register `given` as the shared state in which this worker process records its heartbeats.
+    """Set up this worker process to send heartbeats, which show its parent that it is not stuck.
 
-    Call this from the worker's main thread, which becomes the only thread that can send heartbeats.
+    `given` is the shared memory that the parent watches. Call this from the worker's main thread.
+    Only that thread can then send heartbeats.
     """
     global _current
     given.own()
@@ -44,16 +45,19 @@ def adopt(given: Heartbeats) -> None:
 
 
 def beat() -> None:
-    """Send a heartbeat; do nothing outside a worker's main thread."""
+    """Tell the parent process that this worker is still making progress.
+
+    This has no effect outside a worker's main thread.
+    """
     if _current is not None:
         _current.beat()
 
 
 def waiting() -> contextlib.AbstractContextManager[None]:
-    """Return a context manager for a long wait, during which this worker may send no heartbeats.
+    """Return a context manager that keeps a long wait from being mistaken for a stuck worker.
 
-    The parent allows a longer silence before it kills the worker. Use this only for operations that
-    have their own timeout.
+    Inside the block, the parent process allows more time without heartbeats before it kills the
+    worker. Use this only for operations that have their own timeout.
     """
     return contextlib.nullcontext() if _current is None else _current.waiting()
 
@@ -96,7 +100,7 @@ class Watchdog:
         return self.silence >= (STOPPING_SECONDS if is_stopping else SILENT_SECONDS)
 
     def look(self) -> None:
-        """Update `silence`, the time since the last heartbeat."""
+        """Update `silence`, the time since the worker process last sent a heartbeat."""
         now, beats = self._clock(), self._heartbeats.beats
         passed = min(now - self._checked_at, _MAX_SECONDS_PER_CHECK)
         self.silence = self.silence + passed if beats == self._beats else 0.0

@@ -29,7 +29,10 @@ _ANSWER, _END, _ERROR = "answer", "end", "error"
 
 
 class HelperDiedError(WorkerDiedError):
-    """A subprocess exited during a request; `is_crash` is true if a library crashed it."""
+    """Raised when a subprocess exits while it is handling a request.
+
+    `is_crash` is true if it crashed in a native library.
+    """
 
     def __init__(self, how: str, *, is_crash: bool) -> None:
         super().__init__(how)
@@ -37,7 +40,7 @@ class HelperDiedError(WorkerDiedError):
 
 
 class Helper:
-    """A subprocess that handles requests on behalf of the parent, which survives if it crashes.
+    """A subprocess that runs code that might crash, so that a crash cannot kill the main process.
 
     The subprocess starts with the first request or a call to `start`, and runs until `close`.
     """
@@ -48,9 +51,10 @@ class Helper:
         name: str,
         is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Prepare a subprocess whose handler is created by `make`, a function importable by name.
+        """Set up the subprocess without starting it.
 
-        `is_cancelled` is polled while waiting for answers.
+        `make` is called in the subprocess to create the function that handles requests. It must be
+        defined at module level. `is_cancelled` is polled while waiting for a response.
         """
         self._make, self._name = make, name
         self._is_cancelled = is_cancelled
@@ -70,10 +74,11 @@ class Helper:
             child_end.close()
 
     def ask(self, request: Any) -> Iterator[Any]:
-        """Send a request and yield its answers; abandoning the iterator kills the subprocess.
+        """Send a request to the subprocess, and yield its responses.
 
-        Raise the handler's BkctlError, HelperDiedError if the subprocess dies, and CancelledError
-        once `is_cancelled` returns True.
+        If the caller stops iterating early, the subprocess is killed. A BkctlError in the
+        subprocess is re-raised here. Raise HelperDiedError if the subprocess dies, and
+        CancelledError if the operation is cancelled.
         """
         self.start()
         assert self._connection is not None
@@ -122,9 +127,9 @@ class Helper:
         return connection.recv()
 
     def close(self, *, wait: bool = True) -> None:
-        """Kill the subprocess; this may be called twice, and a later request starts a new one.
+        """Kill the subprocess if it is running. A later request starts a new one.
 
-        Without `wait`, the process may exist for a few more milliseconds.
+        If `wait` is false, return without waiting for the process to exit.
         """
         process, self._process = self._process, None
         if process is not None:
@@ -137,10 +142,10 @@ class Helper:
 
 
 class Activity:
-    """A detector of whether a process is active, based on its threads' states in /proc.
+    """A monitor that distinguishes a busy process from a hung one, using /proc.
 
-    A single library call may take long, but it uses CPU or waits for a disk. A hung process does
-    neither.
+    A busy process uses CPU time or waits for a disk, even during a long library call. A hung
+    process does neither.
     """
 
     def __init__(self, pid: int) -> None:

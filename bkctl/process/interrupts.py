@@ -28,18 +28,21 @@ _waiting: list[int] = []
 
 
 def settle() -> None:
-    """Mark the command's outcome as final, so that later signals are ignored."""
+    """Ignore termination signals from now on, because the command's result is already decided."""
     global _settled
     _settled = True
 
 
 @contextlib.contextmanager
 def settling() -> Iterator[None]:
-    """Defer signals while the block commits the command's outcome.
+    """Protect a command's last step, such as finalizing a backup, from termination signals.
 
-    If the block succeeds, the outcome is final and the signals are ignored; otherwise they are
-    handled afterwards. Blocking signals would not work, because Python runs handlers in the main
-    thread whichever thread receives the signal. Keep the block short, as it cannot be interrupted.
+    Signals that arrive during the block are held. If the block succeeds, they are ignored, as are
+    all later ones. If it fails, they are handled afterwards. Keep the block short, because it
+    cannot be interrupted.
+
+    A signal mask would not work here: Python runs the handler in the main thread, even if another
+    thread receives the signal.
     """
     global _is_settling
     _is_settling = True
@@ -55,7 +58,7 @@ def settling() -> Iterator[None]:
 
 
 def unsettle() -> None:
-    """Make signals take effect again at the start of a command."""
+    """Stop ignoring termination signals, so that a new command can be interrupted."""
     global _settled
     _settled = False
     _waiting.clear()
@@ -71,12 +74,15 @@ def ignore_signals() -> None:
 
 
 def is_settled() -> bool:
-    """Return whether the command's outcome is final, so that signals are ignored."""
+    """Return whether termination signals are ignored because the command's result is decided."""
     return _settled
 
 
 def end_at_once() -> None:
-    """Make signals exit the program silently until the command line installs its own handlers."""
+    """Make termination signals exit the program immediately and silently.
+
+    This applies during startup, until the command installs its own signal handlers.
+    """
     _install(_end)
 
 

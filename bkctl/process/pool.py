@@ -41,9 +41,10 @@ _MAX_MESSAGES_PER_READ = 64
 
 
 class Emitted(Struct, frozen=True):
-    """A message, `event`, that worker number `worker` sent to the parent process.
+    """A message that a worker process sent to the parent process.
 
-    `job` is the job that the worker is running, or None if it has only background work left.
+    `worker` is the worker's number, and `event` is the message. `job` is the worker's current job,
+    or None if it is only finishing earlier jobs in the background.
     """
 
     worker: int
@@ -61,8 +62,9 @@ class JobDone(Struct, frozen=True):
 class Again(Enum):
     """How much of a job may be retried after the worker that ran it has died.
 
-    UNBEGUN retries only the work that had not started, because the started work may have killed the
-    worker. ALL applies if the worker's machine was lost. NOTHING applies if no worker is left.
+    - UNBEGUN: only the work that had not started. The started work may have caused the crash.
+    - ALL: the entire job. This is used if the worker's machine was lost.
+    - NOTHING: none of it. This is used if no worker is left.
     """
 
     UNBEGUN = "unbegun"
@@ -92,10 +94,10 @@ class WorkerPool:
         *,
         preload: str = "",
     ) -> None:
-        """Create an empty pool; `adjust_with` sets the number of workers.
+        """Create a pool without workers. Call `adjust_with` to start them.
 
-        `preload` names a module that workers need. It is imported once in this process if workers
-        can be forked, and otherwise by each worker while it waits for its first job.
+        `target` is the function that runs a job. `preload` is the name of a module to import ahead
+        of time, so that the first job does not have to wait for it.
         """
         self._cancel_flag: Any = shared(c_bool)
         self._target = target
@@ -126,7 +128,7 @@ class WorkerPool:
     def adjust_with(self, new_size: int) -> None:
         """Set the number of workers in the pool to `new_size`.
 
-        The pool always grows on request, but shrinks only if it has more than ten workers too many.
+        A request to shrink the pool by ten workers or fewer is ignored.
         """
         if self.size >= new_size and self.size - new_size <= MAX_IDLE_WORKERS:
             return
@@ -162,7 +164,9 @@ class WorkerPool:
         self._dispatch()
 
     def heartbeat(self) -> None:
-        """Reset the pool's idle timer."""
+        """Record that the pool is in use, so that `check_active` does not stop
+        its workers as idle.
+        """
         self._last_active = self._clock()
 
     def check_active(self, idle_threshold: float) -> None:
@@ -202,10 +206,6 @@ class WorkerPool:
     def _wait(
         self, timeout: float, events: list[PoolEvent], also: Sequence[Connection] = ()
     ) -> bool:
-        """Wait once for messages from the workers, and append the resulting events to `events`.
-
-        Then kill stuck workers and assign queued jobs. Return whether any connection was readable.
-        """
         sources = {worker.connection: worker for worker in self._workers}
         readable = wait([*sources, *also], timeout)
         for connection in readable:
@@ -277,7 +277,7 @@ class WorkerPool:
                 worker.give(self._queue.popleft())
 
     def _read_all(self, worker: Worker, events: list[PoolEvent]) -> None:
-        """Read a worker's pending messages, up to a limit per call."""
+        """Read a limited number of pending messages from a worker process into `events`."""
         for _ in range(_MAX_MESSAGES_PER_READ):
             self._read(worker, events)
             if worker not in self._workers or not worker.connection.poll():

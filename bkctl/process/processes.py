@@ -49,7 +49,10 @@ _lifeline: tuple[int, int] | None = None
 
 
 def can_fork() -> bool:
-    """Return whether this process has a single thread, including the threads of libraries."""
+    """Return whether this process can be forked safely, which requires it to have only one thread.
+
+    Threads that native libraries started count too.
+    """
     try:
         return len(os.listdir("/proc/self/task")) == 1
     except OSError:  # no /proc
@@ -57,10 +60,10 @@ def can_fork() -> bool:
 
 
 def start_shielded(target: Callable[..., None], args: tuple[Any, ...], name: str) -> BaseProcess:
-    """Start a daemon process with signals blocked, so that none can kill it before it is ready.
+    """Start a child process that runs `target`, with signals blocked during its startup.
 
-    This also keeps a signal's exception from leaving a half-started, untracked process. `target`
-    must be a module-level function that calls `begin` first.
+    A signal therefore cannot kill the child before it is ready, or leave it half-started. `target`
+    must be a module-level function, and must first call this module's `begin`.
     """
     global _lifeline
     # Check each time, because threads may have started since the last call.
@@ -140,15 +143,19 @@ def _silence_libraries() -> None:
 
 
 def _end_with_thread(args: threading.ExceptHookArgs) -> None:
-    """Exit if a thread dies of a resource shortage, because other threads may be waiting for it."""
+    """Exit the process if one of its threads died because memory or threads ran out.
+
+    Other threads might otherwise wait for the dead thread forever.
+    """
     _exit_on_shortage(args.exc_value)
     threading.__excepthook__(args)
 
 
 def _abort_with_threads() -> None:
-    """Abort the process if a thread dies while starting, because its creator would wait forever.
+    """Make the process abort if a new thread dies during its startup.
 
-    Python reports this through a hook, in a thread that may have no memory to run Python code.
+    The thread that started it would otherwise wait forever. The dying thread may have no memory
+    left to run Python code.
     """
     abort = ctypes.CDLL(None).abort
     abort.argtypes = [ctypes.py_object]

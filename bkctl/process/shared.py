@@ -25,8 +25,8 @@ _kept: list[Any] = []
 def shared(kind: Any) -> Any:
     """Allocate a zeroed value of the ctypes type `kind` in memory shared with child processes.
 
-    The value is never freed: if a signal raised an exception while `multiprocessing` frees memory,
-    its bookkeeping would be corrupted and a traceback printed.
+    The value is deliberately never freed. A signal that interrupts the freeing would corrupt the
+    allocator of `multiprocessing`.
     """
     value = RawValue(kind)
     _kept.append(value)
@@ -42,7 +42,10 @@ class _Shared(ctypes.Structure):
 
 
 class Heartbeats:
-    """One worker's heartbeat state, created by the parent and passed to the worker at startup."""
+    """The shared memory through which a worker process shows its parent that it is not stuck.
+
+    The parent creates it and passes it to the worker at startup.
+    """
 
     def __init__(self) -> None:
         self._shared: Any = shared(_Shared)
@@ -55,7 +58,7 @@ class Heartbeats:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the worker is in a wait that has its own deadline."""
+        """Whether the worker is waiting for an operation that has its own timeout."""
         return bool(self._shared.waits)
 
     @property

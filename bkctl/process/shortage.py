@@ -36,7 +36,7 @@ _OUT_OF_MEMORY = (
 
 
 class NoThreadError(OSError):
-    """Not even one thread could be started."""
+    """Raised when a thread is needed but the operating system cannot start any."""
 
     def __init__(self) -> None:
         super().__init__(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -84,10 +84,10 @@ def os_error_reason(error: OSError) -> str:
 
 
 def write_error_advice(error: OSError) -> str:
-    """Return the advice to append to the message about a failed file write.
+    """Return advice for the user, to append to the error message about a failed file write.
 
-    Return an empty string if a resource ran out, because that error's description already has a
-    remedy.
+    Return an empty string if a resource such as disk space ran out. The message for such an error
+    already includes advice.
     """
     return "" if error.errno in SHORTAGE_ERRNOS else "; check the file and directory permissions"
 
@@ -99,9 +99,10 @@ def unreadable(path: object, error: OSError) -> str:
 
 
 def shortage_in_message(text: str) -> str:
-    """Return a message with a remedy if a library's error `text` says that a resource ran out.
+    """Recognize a library's error message about an exhausted resource, such as disk space.
 
-    Examples are disk space and open files. Return an empty string for any other error.
+    Return a message for the user that includes a remedy. Return an empty string if `text` describes
+    any other error.
     """
     found = (number for number in SHORTAGE_ERRNOS - {errno.EAGAIN} if os.strerror(number) in text)
     return next(map(_describe_shortage, found), "")

@@ -8,7 +8,10 @@ from bkctl.process.shortage import NoThreadError
 
 
 class Threads(ThreadPoolExecutor):
-    """A thread pool whose `submit` raises NoThreadError only if not even one thread can start."""
+    """A thread pool that continues with fewer threads if the system cannot start more.
+
+    `submit` raises NoThreadError only if the pool has no thread at all.
+    """
 
     def _adjust_thread_count(self) -> None:
         try:

@@ -30,13 +30,19 @@ _ENDING_SECONDS = 10.0
 
 
 class Rest(Protocol):
-    """The background work of a job, which continues while the worker starts the next job."""
+    """The remaining work of a job, which runs in the background while the worker starts its next
+    job.
+    """
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when there may be new events to report."""
+        """Return a file descriptor that becomes readable when the background work may have
+        progressed.
+        """
 
     def tell(self) -> bool:
-        """Emit any new events, and return whether the background work is finished."""
+        """Report the background work's progress to the parent process, and return whether it is
+        done.
+        """
 
 
 class WorkerTarget(Protocol):
@@ -48,7 +54,11 @@ class WorkerTarget(Protocol):
     def __call__(
         self, job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]
     ) -> Rest | None:
-        """Run `job` and report its errors through `emit`; an exception crashes the worker."""
+        """Run `job` in the worker process, and send its events and errors to the parent with
+        `emit`.
+
+        An uncaught exception crashes the worker.
+        """
 
 
 class Worker:
@@ -92,7 +102,11 @@ class Worker:
         return [*self.ending, *([] if self.job is None else [self.job])]
 
     def stop(self) -> None:
-        """Ask an idle worker to exit, or kill it if it never ran a job and so needs no cleanup."""
+        """Stop an idle worker process.
+
+        The worker is asked to exit. If it never ran a job, it needs no cleanup and is killed
+        instead.
+        """
         if not self.used:
             self.process.kill()
             return
@@ -123,7 +137,9 @@ class Worker:
 
     @property
     def death(self) -> str:
-        """A description of how the process exited and what it was reading at the time."""
+        """A message that says how the worker process exited and which store or
+        file it was reading.
+        """
         how = self.killed_for or processes.describe_exit(self.process.exitcode).how
         current_item = self.heartbeat.current_item
         return f"{how} (while reading {current_item})" if current_item else how

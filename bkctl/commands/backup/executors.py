@@ -49,10 +49,10 @@ class Executors(OptionGroup, frozen=True):
     ] = None
 
     def choice(self, **others: object) -> DaskChoice | None:
-        """Return the Dask scheduler and stores to use, or None for a local backup.
+        """Return the settings for running the backup on a Dask cluster, or None to run it locally.
 
-        `others` maps the names of options that conflict with Dask to their values. Raise UsageError
-        if Dask is selected and one of them is set.
+        `others` holds the values of the options that cannot be used with Dask, by option name.
+        Raise UsageError if Dask is selected and one of these options is set.
         """
         if self.executor == "local":
             if self.cluster is not None:
@@ -64,8 +64,8 @@ class Executors(OptionGroup, frozen=True):
         match = _DASK.fullmatch(self.executor)
         if match is None:
             raise UsageError(
-                f"--executor {self.executor[:80]!a} is neither local nor dask://HOST:PORT "
-                "(dask+tls://HOST:PORT for Dask's TLS)"
+                f"--executor {self.executor[:80]!a} is neither local nor dask://HOST:PORT. "
+                "Specify one of these, or dask+tls://HOST:PORT to connect to Dask over TLS"
             )
         for name, given in others.items():
             if given:
@@ -109,7 +109,7 @@ _INSTEAD = {
 def executor_for(
     choice: DaskChoice | None, request: BackupRequest, jobs: int
 ) -> AbstractContextManager[Executor]:
-    """Return the local or Dask executor as a context manager.
+    """Return a context manager for the executor that runs the backup, locally or on Dask.
 
     Raise UsageError if Dask is unavailable, or if secrets would be sent to it unencrypted.
     """

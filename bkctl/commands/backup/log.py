@@ -35,9 +35,10 @@ _MAX_REASONS = 3
 
 
 def log_ending(report: Report, *, salvages: bool = False) -> None:
-    """Log a backup's notes, warnings and errors, and its complete report in the JSON log.
+    """Log the notes, warnings and errors of a backup that has ended.
 
-    `salvages` says whether --skip-damaged was specified.
+    The JSON log also gets the complete backup report. `salvages` is true if the user specified
+    --skip-damaged.
     """
     from bkctl.ui.progress.json_progress import log_report
 
@@ -95,7 +96,10 @@ def _regions(errors: Sequence[RangeError]) -> str:
 
 
 def log_resumable(report: Report) -> None:
-    """Suggest --resume in the text log if an unfinalized backup has finished ranges."""
+    """Tell the user that an incomplete backup can be continued with --resume.
+
+    The hint is logged only if some key ranges are already backed up, and never in the JSON log.
+    """
     if not report.is_published and report.ranges.done and not log.is_json():
         log.info(
             "notice",

@@ -146,8 +146,9 @@ class Parts(OptionGroup, frozen=True):
             return
         if window.ends_by_clock:
             raise UsageError(
-                "--part needs an --end-ts that is the same on all machines: a TSO or a time, as in "
-                '--end-ts "$(date -u +%Y-%m-%dT%H:00:00Z)" for the last full hour'
+                "--part needs an --end-ts that is the same on all machines. Specify a TSO or an "
+                'absolute time. For example, the last full hour is --end-ts "$(date -u '
+                '+%Y-%m-%dT%H:00:00Z)"'
             )
 
 
@@ -228,7 +229,7 @@ class BackupOptions(OptionGroup, frozen=True):
 
     @property
     def regions_from(self) -> str:
-        """The value of --region-map, or its default, `store`."""
+        """The source of the Region map: the value of --region-map, or "store" by default."""
         return self.region_map or "store"
 
     @property

@@ -155,7 +155,10 @@ def ranges(
 def _opened(
     opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
 ) -> Iterator[RenewableStores | None]:
-    """Open the stores with the same checks as a backup, or yield None if there are none."""
+    """Open and check the TiKV stores as a backup would, and yield them.
+
+    Yield None if no store was specified.
+    """
     if not opening:
         yield None
         return
@@ -177,9 +180,9 @@ def _opened(
 class _Shown(Struct, frozen=True):
     """The data that `bkctl ranges` prints: a backup plan and the results of checking it.
 
-    `refused` lists the key ranges that conflict with the stores' own Region records. If replicas
-    were selected among stores, `chosen` maps each Region ID to the selected store's ID and the
-    reason.
+    `refused` lists the planned key ranges that conflict with the Region metadata in the stores.
+    `chosen` is set if several stores are read. It records, by Region ID, which store the Region is
+    read from and why.
     """
 
     plan: Plan
@@ -224,10 +227,10 @@ def _make_plan(
 
 
 def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) -> Choose | None:
-    """Return a function that computes which keys to back up from a store's table schemas.
+    """Return a function that turns the table names in the options into the key ranges to back up.
 
-    The function applies --filter and any table names in --start-key and --end-key. Return None if
-    no option refers to a table by name.
+    Table names can appear in --filter, --start-key and --end-key. The function looks them up in a
+    store's table schemas. Return None if no option contains a table name.
     """
     if wanted is None and read_window is None:
         return None
@@ -247,7 +250,9 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
 def _with_tables(
     shown: _Shown, stores: Stores, end_ts: int, choose: Choose | None, work_dir: Path | None
 ) -> _Shown:
-    """Load table names for display, and limit the plan to the keys that `choose` selects."""
+    """Add table names to the displayed backup plan, and limit it to the keys
+    that `choose` selects.
+    """
     from bkctl.backup.plan.build_plan import may_have_schemas_in
 
     if choose is None and not may_have_schemas_in(stores):
@@ -307,7 +312,6 @@ def _describe_scope(scope: Scope) -> str:
 
 
 def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
-    """Yield the name and rows of each list in the --json output of `bkctl ranges`."""
     from bkctl.ui.reports.plans import raw_gaps
 
     plan = shown.plan
@@ -327,7 +331,7 @@ def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
 def _with_bytes(
     rows: Iterator[tuple[int | str | None, ...]],
 ) -> Iterator[tuple[int | str | None, ...]]:
-    """Append each row's approximate size in bytes, converted from PD's value in MiB."""
+    """Add a size in bytes to each row of the backup plan, converted from PD's estimate in MiB."""
     place = _COLUMNS.index("approximate_size")
     for row in rows:
         size = row[place]

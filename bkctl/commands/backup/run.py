@@ -66,17 +66,17 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 
 
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
-    """Back up this machine's store as its share of a cluster backup (--part), and print the result.
+    """Run `bkctl backup --part`, which backs up one store of a cluster, and print the result.
 
-    Work that is left to other stores is logged. `wait` is the value of --wait: how long to wait for
-    the backups of those stores.
+    The other stores are backed up by separate runs, usually on other machines. `wait` is the value
+    of --wait: how long to wait for those runs.
     """
     from bkctl.backup.parts.part import take_store_backup
 
     if request.read_window is not None:
         raise UsageError(
-            "--part does not support table names in keys; write them with table IDs, such as "
-            "t100_r500"
+            "--part does not support table names in keys; use table IDs in --start-key and "
+            "--end-key, such as t100_r500"
         )
     timeout = None if wait is None else Timeout(duration("--wait", wait))
     with _running("part of a backup", request, reporting) as (listener, stop):
@@ -107,8 +107,9 @@ def _running(
 ) -> Iterator[tuple[Listener, Stop]]:
     """Set up progress reporting and signal handling for the backup that runs in the block.
 
-    Yield the progress listener and the flag that a signal sets. If the block raises BkctlError, a
-    failure report is recorded for hooks and metrics.
+    Yield a tuple of the progress listener and a `Stop` flag, which is set when a signal interrupts
+    the backup. If the block raises BkctlError, the failure is reported to the user's hooks and the
+    metrics file.
     """
     watch, started_at = reporting.watch, time.time()
     watch.failed = lambda error: failed_report(request, error, started_at)

@@ -139,7 +139,10 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _check_depth(path: Path, text: str) -> None:
-    """Reject very long dotted keys (a.b.c…), which take quadratic memory to parse."""
+    """Raise UsageError if the TOML configuration has a key with too many dots (a.b.c…).
+
+    Parsing such a key would take a quadratic amount of memory.
+    """
     for number, line in enumerate(text.splitlines(), 1):
         if line.count(".") > _MAX_DOTS and _QUOTED.sub("", line).count(".") > _MAX_DOTS:
             raise UsageError(
@@ -188,10 +191,10 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Find the command that a top-level key of the configuration file belongs to.
+    """Return the command options in which to look up a top-level key of the configuration file.
 
-    Return the options, by name, of the first command that accepts `key`. If no command accepts it,
-    return the options of all commands. `commands` is consumed lazily, because loading a command is
+    These are the options of the first command that accepts `key`. If no command accepts it, they
+    are the options of all commands. `commands` is consumed lazily, because loading a command is
     slow.
     """
     everywhere: dict[str, Any] = {}
@@ -208,7 +211,7 @@ def _groups(known: dict[str, Any]) -> set[str]:
 
 
 def _flat(table: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
-    """Flatten the nested tables that TOML creates for dotted options such as `crypter.key`."""
+    """Flatten nested TOML tables into dotted option names, such as `crypter.key`."""
     groups = _groups(known)
     flat: dict[str, Any] = {}
     for key, value in table.items():
@@ -243,7 +246,10 @@ def _hint(name: str, known: Iterable[str]) -> str:
 
 
 def _checked(path: Path, shown: str, option: Any, value: object) -> object:
-    """Validate a TOML value and convert it to command-line form: strings, or a bool for a flag."""
+    """Validate an option's value from the configuration file, and convert it for Typer.
+
+    The result is a bool for a flag. Other values become strings, as on the command line.
+    """
     if option.is_flag:
         if isinstance(value, bool):
             return value

@@ -109,7 +109,7 @@ _EXAMPLES = {
 
 
 def required(name: str, value: _T | None) -> _T:
-    """Return `value`. If it is None, raise UsageError that explains how to set option `name`."""
+    """Return the value of the required option `name`, or raise UsageError if it is not set."""
     if value is None:
         example = f" ({_EXAMPLES[name]})" if name in _EXAMPLES else ""
         raise UsageError(

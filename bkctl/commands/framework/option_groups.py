@@ -26,13 +26,16 @@ COMPARED = "compared"
 
 
 class OptionGroup(Struct, frozen=True, kw_only=True):
-    """A set of parsed options. Each field is an option or a nested group, and has a default."""
+    """A base class for a group of related command-line options, which commands can share.
+
+    Each field is an option or a nested group, and has a default.
+    """
 
     def compared(self) -> dict[str, object]:
-        """Return the options that must stay the same in every run that works on one backup.
+        """Return the options that must not change when a backup is resumed or taken with --part.
 
-        These are the fields marked `COMPARED`. The result maps each option name to its JSON value,
-        and omits options that have their default value.
+        These are the fields marked `COMPARED`. The result maps each option name to its JSON value.
+        Options that have their default value are omitted.
         """
         found: dict[str, object] = {}
         for field in _fields(type(self)):
@@ -45,7 +48,7 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `function` for Typer, replacing each option group with one parameter per option."""
+    """Wrap a command function so that Typer sees each field of its option groups as a parameter."""
     own = tuple(inspect.signature(function, eval_str=True).parameters.values())
     parameters = list(_options_among(own))
 

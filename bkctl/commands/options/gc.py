@@ -46,8 +46,8 @@ class GarbageCollection(OptionGroup, frozen=True):
     def safe_point(self, cluster: OnlineCluster | None, *, pd_has_other_use: bool) -> int | None:
         """Return the cluster's GC safe point, taken from --gc-safe-point or fetched from PD.
 
-        Return None if neither --gc-safe-point nor --pd is set. If both are set, raise UsageError,
-        unless `pd_has_other_use` says that --pd is needed for another purpose.
+        Return None if neither --gc-safe-point nor --pd is set. Setting both raises UsageError,
+        unless `pd_has_other_use` is true. In that case --gc-safe-point is used.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not pd_has_other_use:

@@ -126,9 +126,10 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         return self.keyspace is not None and not _is_number(self.keyspace)
 
     def check_in_backup(self) -> None:
-        """Raise UsageError if the keys or the keyspace are invalid for reading a backup.
+        """Validate --start-key, --end-key and --keyspace for a command that reads a backup.
 
-        Keys that use table names are validated later, once the table schemas are loaded.
+        Raise UsageError if one is invalid. Keys that contain table names are validated later, once
+        the table schemas are loaded.
         """
         if self.keyspace is not None:
             resolve_keyspace_id(self.keyspace, of_backup=True)
@@ -147,9 +148,11 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
         )
 
     def window_reader(self, *, is_raw: bool) -> WindowReader | None:
-        """Return a function that resolves the key range from a store's table schemas.
+        """Return a function that converts table names in --start-key and --end-key into a key
+        range.
 
-        Return None if neither key uses a table name.
+        The function looks the names up in a store's table schemas. Return None if neither key
+        contains a table name.
         """
         if not self.named:
             return None
@@ -169,7 +172,7 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
 
 
 def check_no_keyspace(keyspace: str | None) -> None:
-    """Raise UsageError if a keyspace is set; call this when a key uses a table name."""
+    """Raise UsageError if --keyspace is set, because it cannot be used with table names in keys."""
     if keyspace is not None:
         raise UsageError(
             "--keyspace: table names cannot be resolved in a keyspace. Write the key with the "
@@ -180,9 +183,10 @@ def check_no_keyspace(keyspace: str | None) -> None:
 def resolve_keyspace_id(
     keyspace: str, pd: str | None = None, tls: Tls | None = None, *, of_backup: bool = False
 ) -> int:
-    """Return the keyspace ID, asking PD if `keyspace` is a name. Raise UsageError if invalid.
+    """Convert the value of --keyspace, an ID or a name, into a keyspace ID.
 
-    Set `of_backup` for a keyspace in a backup, whose cluster may no longer have a PD.
+    A name is looked up in PD. Set `of_backup` if the keyspace belongs to a backup, whose cluster
+    may no longer exist. Raise UsageError if the value is invalid.
     """
     if not _is_number(keyspace):
         if pd is None:

@@ -91,7 +91,7 @@ class Log(OptionGroup, frozen=True):
 
 
 def log_options(log: Log) -> None:
-    """Do nothing: this function exists only so that Typer builds the logging options from it."""
+    """Declare the logging options for Typer, which reads only this function's signature."""
 
 
 def with_log_options(command: Any, empty_app: typer.Typer) -> Any:

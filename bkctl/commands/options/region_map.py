@@ -39,9 +39,10 @@ StoreId = Annotated[
 
 @contextlib.contextmanager
 def naming_region_map(choice: str) -> Iterator[None]:
-    """Make each RegionMapError raised in the block name the source of the Region map.
+    """Add the Region map's source to the message of any RegionMapError raised in the block.
 
-    `choice`, the value of --region-map, replaces the generic "region map" prefix of the message.
+    The source is `choice`, the value of --region-map. It replaces the words "region map" at the
+    start of the message.
     """
     try:
         yield
@@ -79,11 +80,13 @@ def load_region_map(
     pd_urls: str | None = None,
     tls: Tls | None = None,
 ) -> tuple[RegionMap, list[Skipped]]:
-    """Load the Region map from the source that --region-map selects.
+    """Load the Region map, the list of Regions and their key ranges, as --region-map specifies.
 
-    Return the map and a list of skipped Regions, which the store has a record of but no data for.
-    `choice` is `store`, `pd`, `none` or a file path. A file with one of those names must be written
-    like `./store`. If `store_id` is None, the store's own ID is used.
+    Return a tuple of the map and the skipped Regions. A Region is skipped if the store has its
+    metadata but not its data.
+
+    `choice` is `store`, `pd`, `none` or a file path. If `store_id` is None, the store's own ID is
+    used.
 
     Raise UsageError if `store` is selected without a store, or `pd` without a PD address. Loading
     may also raise RegionMapError, SourceError or CorruptionError.

@@ -161,11 +161,13 @@ More = Annotated[
 
 
 def check_region_map(choice: str) -> None:
-    """Raise UsageError unless --region-map is `store`, which reading several stores requires."""
+    """Raise UsageError unless --region-map is `store`, the only value allowed
+    with several stores.
+    """
     if choice != "store":
         raise UsageError(
-            "with several stores, Regions must come from the stores' own records; specify "
-            "--region-map store"
+            "when several stores are read, Regions must come from the stores' own records; "
+            "specify --region-map store"
         )
 
 

@@ -86,10 +86,9 @@ class Window(OptionGroup, frozen=True, dict=True):
 
 
 def check_clock(stores: Iterable[Path]) -> None:
-    """Raise UsageError if a store's last write is later than this machine's clock.
+    """Raise UsageError if this machine's clock is earlier than the last write to a TiKV store.
 
-    A backup as of "now" would then omit the newest data. This happens when an offline store is read
-    on a machine with a wrong clock.
+    With such a clock, a backup at the current time would omit the newest data.
     """
     now = time.time()
     for path in stores:

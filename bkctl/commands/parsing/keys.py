@@ -29,17 +29,15 @@ def is_named(text: str, key_format: KeyFormat | str) -> bool:
 
 
 def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
-    """Parse `text` into a user key, or raise UsageError if it does not match the format.
+    """Parse a key from the command line into an unencoded TiKV key.
 
-    hex: two digits per byte in either case, or the `table` format. An encoded key, as found in
-    Region maps and pd-ctl output, is decoded with a notice.
+    Raise UsageError if `text` does not match `key_format`, which is one of these:
 
-    escaped: text with backslash escapes, as tikv-ctl prints keys: \\xNN, \\NNN (octal), \\n \\r \\t
-    \\a \\b \\f \\v \\" \\' or \\\\.
-
-    raw: the bytes of the text.
-
-    table: a TiDB key as bkctl prints it, such as t100, t100_r625 or t100_i2_0380.
+    - hex: two hexadecimal digits per byte. A key in the `table` format is also accepted.
+      An encoded key, as pd-ctl prints it, is decoded with a notice.
+    - escaped: text with backslash escapes, as tikv-ctl prints keys.
+    - raw: the bytes of the text, unchanged.
+    - table: a TiDB key as bkctl prints it, such as t100 (table 100) or t100_r625 (its row 625).
     """
     key_format = KeyFormat(key_format)
     if key_format is KeyFormat.RAW:

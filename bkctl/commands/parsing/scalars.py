@@ -18,7 +18,10 @@ _MAX_DIGITS = 18
 
 
 def enable_fast_parsing(parameter: Any) -> Any:
-    """Make a Typer parameter convert simple values without importing pydantic, and return it."""
+    """Make a Typer parameter parse simple values itself, and return the parameter.
+
+    This avoids Typer's slow import of pydantic.
+    """
     parameter.get_runtime_param = _FastCoercion
     if getattr(parameter, "multiple", False):
         parameter.split_envvar_value = _split_variable
@@ -26,12 +29,17 @@ def enable_fast_parsing(parameter: Any) -> Any:
 
 
 def _split_variable(text: str) -> list[str]:
-    """Split an environment variable's value at whitespace, unless it is an existing path."""
+    """Split an environment variable's value into a list of words, but keep an
+    existing path intact.
+    """
     return [text] if os.path.exists(text) else text.split()
 
 
 class _FastCoercion:
-    """A converter of option values that uses Typer's slower conversion only as a fallback."""
+    """A fast converter of command-line values to their declared types.
+
+    Values that it cannot convert are passed to Typer's slower converter.
+    """
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
         """Convert a raw option value to its declared type, falling back to Typer."""

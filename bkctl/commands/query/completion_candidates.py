@@ -36,9 +36,10 @@ Candidate = tuple[str, str]
 
 
 def answer(ctx: Any, group: Any, arguments: Sequence[str]) -> str:
-    """Return the completion candidates as text in the requesting shell's format.
+    """Return the tab completions for a partly typed bkctl command line, formatted for the shell.
 
-    `group` is the top-level command, and `arguments` are the words after `__complete`.
+    `group` is the top-level command. `arguments` are the words that the shell's completion script
+    passes to `bkctl __complete`.
     """
     shell, *words = arguments or [""]
     replaced = ""
@@ -177,7 +178,7 @@ def _backups(command: str, words: Sequence[str], is_complete: bool) -> list[str]
 
 
 def _given(option: str, words: Sequence[str]) -> str | None:
-    """Return an option's value from the typed words, or None if it is absent."""
+    """Return the value of `option` in the partly typed command line, or None if it is absent."""
     for position, word in enumerate(words[:-1]):
         name, equals, value = word.partition("=")
         if name == option:

@@ -162,9 +162,11 @@ def warn(reader: ChainReader) -> None:
 
 
 def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
-    """Yield each lookup result with its decoded table row, and enable table names in messages.
+    """Decode the keys and values that were read from a backup into TiDB rows, and yield the
+    entries.
 
-    If a table's rows cannot be decoded, log the reason once per table.
+    If a table's rows cannot be decoded, the reason is logged once. As a side effect, later messages
+    show the backup's table names instead of table IDs.
     """
     from bkctl.repository.read.row_decoder import RowReader
 

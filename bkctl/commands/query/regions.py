@@ -203,9 +203,10 @@ def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: boo
 def _replicas(
     openings: list[SourceOptions], allow_minority: bool
 ) -> list[tuple[int, ReplicaStatus, bool]]:
-    """Return each replica's store ID, Raft status and whether it was selected.
+    """List the Region replicas in the stores as (store ID, Raft status, is selected) tuples.
 
-    Raise SourceError if no Raft log was read.
+    The selected replica of a Region is the one that a backup would read. Raise SourceError if no
+    Raft log was read.
     """
     from bkctl.cluster.stores import open_stores
     from bkctl.commands.query.regions_cluster import list_replicas
@@ -223,7 +224,7 @@ def _replicas(
 
 
 def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
-    """Convert a replica's status to JSON, with its recorded keys in upper-case hexadecimal."""
+    """Convert a Region replica's Raft status to JSON, with keys in upper-case hexadecimal."""
     document = structs.asdict(replica_status)
     document["replica"] = document.pop("completeness").value
     for name in ("start_key", "end_key"):
@@ -301,7 +302,7 @@ def _bad_key(region: Region, is_raw: bool) -> str | None:
 
 
 def _document(problems: list[MapProblem], count: int) -> dict[str, object]:
-    """Group problems by kind for JSON output, with the map's keys in upper-case hexadecimal."""
+    """Build the JSON output that lists the problems in a Region map, grouped by kind."""
     document: dict[str, object] = {"regions": count}
     for kind, plural in _PLURALS.items():
         document[plural.replace(" ", "_")] = [

@@ -38,9 +38,10 @@ class Shown(Struct, frozen=True):
 
 
 def collect_cluster_regions(stores: Stores) -> Shown:
-    """Return each Region of the stores once, with its selected replica.
+    """Combine the Regions of several TiKV stores into one list for `bkctl regions`.
 
-    A Region without a readable replica is listed as skipped, and its keys do not count as a gap.
+    Each Region appears once, with the replica that a backup would read. A Region without a readable
+    replica is listed as skipped. Its key range is not reported as a gap.
     """
     chosen, choices = stores.regions, stores.choices
     assert chosen is not None
@@ -66,7 +67,11 @@ def collect_cluster_regions(stores: Stores) -> Shown:
 
 
 def show_cluster(shown: Shown, *, is_raw: bool, as_json: bool) -> None:
-    """Print a cluster's Regions. `is_raw` affects only text output; JSON has the encoded keys."""
+    """Print a cluster's Regions as text or JSON.
+
+    `is_raw` says that the cluster holds RawKV data. It changes how keys are shown in text, but not
+    in JSON.
+    """
     if as_json:
         print_json_lists(_lists(shown))
     else:

@@ -118,16 +118,18 @@ class _Found:
             self.next_key = more.key
 
     def not_covered(self) -> KeySet:
-        """Return the key ranges that the scan passed but that no backup in the chain covers."""
+        """Return the scanned key ranges that were not included in any backup of
+        the backup chain.
+        """
         from bkctl.repository.backupmeta.key_set import KeyRange
 
         missing = self._reader.not_covered(self._start, self._end)
         return missing.within(KeyRange(self._start, self.next_key or self._end))
 
     def left(self) -> list[tuple[bytes, bytes]]:
-        """Return the key range that was not read because of the limit, as a list of one range.
+        """Return the key range that remains unread because the scan stopped at --limit.
 
-        The list is empty if the scan reached the end.
+        The result is a list with one (start, end) tuple, or an empty list if the scan finished.
         """
         return [] if self.next_key is None else [(self.next_key, self._end)]
 

@@ -33,7 +33,7 @@ class _Converted(Struct, frozen=True):
 
     @property
     def time(self) -> str:
-        """The time in UTC, without the logical counter."""
+        """The physical time of the TSO, in UTC."""
         return format_ts(compose(physical_ms(self.ts)))
 
     def as_json(self) -> dict[str, object]:

@@ -204,7 +204,7 @@ def _document(result: MergeResult) -> dict[str, object]:
 
 
 def _state(result: MergeResult) -> str:
-    """Return the JSON status of a merge that did not run.
+    """Return the status word for the JSON output when no backups were merged.
 
     It is "damaged" if the backup chain is corrupt, "planned" for a dry run, and "nothing" if the
     chain has only one backup.

@@ -30,7 +30,7 @@ Document = Callable[["PrunePlan", "Collection[str] | None"], dict[str, Any]]
 
 
 def print_removal_plan(make_plan: Planner, document: Document, *, as_json: bool) -> None:
-    """Print the removal plan for a dry run, without taking the repository lock."""
+    """Print which backups would be deleted, for a dry run. The repository is not locked."""
     from bkctl.ui.reports import prunes
     from bkctl.ui.terminal import output
 

@@ -249,8 +249,8 @@ def _against(
     first, *others = openings
     if others and region_map not in (None, "store"):
         raise UsageError(
-            "with several stores, Regions must come from the stores' own records; specify "
-            "--region-map store, or remove --region-map"
+            "when several stores are read, Regions must come from the stores' own records; "
+            "specify --region-map store, or remove --region-map"
         )
     return Against(
         first,
@@ -348,9 +348,9 @@ def _print_differences(page: Page, found: Verification) -> None:
 
 
 def _describe_later_changes(since: Since) -> Iterator[str]:
-    """Yield summary lines about keys that cannot be compared between the backup and the store.
+    """Yield messages that count the keys that were changed, deleted or expired since the backup.
 
-    These keys were changed, were deleted or have expired in the store.
+    `verify --against` cannot compare these keys with the store.
     """
     if since.changed:
         have = "has" if since.changed == 1 else "have"

@@ -248,9 +248,10 @@ def restore(
 def _window(
     keys: KeysOfKeyspace, backups: BackupChoice, name: str | None, cipher: Cipher | None
 ) -> tuple[bytes, bytes]:
-    """Return the start and end keys to restore, resolving table names as of the backup's end.
+    """Return the start and end keys of the range to restore.
 
-    The prefix of a keyspace depends on whether the backup is RawKV or transactional.
+    A table name in a key is looked up in the backup. With --keyspace, both keys get the keyspace's
+    prefix.
     """
     keys.check_in_backup()  # report invalid options before reading the repository
     if keys.named:
@@ -271,10 +272,10 @@ def _window(
 
 
 def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:
-    """Return the PD address to restore into, or None to restore into a directory.
+    """Return the PD address of the cluster to restore into, or None to restore into a directory.
 
-    Only the command line can select the cluster, because the configuration may set --pd for
-    backups.
+    --pd counts only if it is on the command line. A value from the configuration file or the
+    environment may be meant for backups.
     """
     if pd is None:
         return None

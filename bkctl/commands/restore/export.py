@@ -271,9 +271,9 @@ def export(
 
 
 def _is_of_stores(ctx: typer.Context, storage: str | None) -> bool:
-    """Return whether to export from --db rather than --storage.
+    """Return True to export from TiKV stores (--db), or False to export from a backup (--storage).
 
-    The configuration may set both for backups, so the one on the command line wins.
+    If both options are set, the one on the command line overrides the configured one.
     """
     if storage is None:
         return True

@@ -36,9 +36,9 @@ def open_chain_contents(
     encryption: Encryption,
     destination: Destination,
 ) -> contextlib.AbstractContextManager[Contents]:
-    """Open the backup chain whose tables are to be exported, as a context manager.
+    """Return a context manager that opens the backup chain to export tables from.
 
-    With --resume and no backup selected, the backup that the interrupted export read is used again.
+    If --resume is used without selecting a backup, the backup of the interrupted export is opened.
     """
     from bkctl.export.sources.from_chain import chain_contents
 
@@ -77,9 +77,10 @@ def stores_to_read(
     store_id: int | None,
     destination: Destination,
 ) -> BackupRequest:
-    """Build a backup request that reads the stores for an export.
+    """Describe which TiKV stores an export reads and how, in the form of a backup request.
 
-    `more` holds the additional paths that the shell expands from an unquoted --db pattern.
+    `db` and `more` are the store paths. `more` is used when the shell expands a --db pattern into
+    several paths.
     """
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope
@@ -115,9 +116,9 @@ def stores_to_read(
 
 
 def _regions(store_id: int | None) -> RegionMapLoader:
-    """Return a function that loads the Region map from a store's own Region records.
+    """Return a function that loads the Region map from the Region metadata in a TiKV store.
 
-    A RocksDB directory without such records is treated as a single Region.
+    A RocksDB directory without Region metadata is treated as a single Region.
     """
     by_store, single_region = region_map_loader("store", store_id), region_map_loader("none")
 

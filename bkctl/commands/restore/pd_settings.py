@@ -25,7 +25,7 @@ _NOT_IN_BACKUPS = (
 
 
 def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield an error message for each setting that PD did not accept."""
+    """Yield an error message for each TiDB setting that could not be restored to PD."""
     for each in report.select(Status.FAILED):
         remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
         yield f"cannot restore the {_LABELS[each.kind]} {each.name} to PD: {each.reason}.{remedy}"

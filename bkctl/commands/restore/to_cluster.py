@@ -104,7 +104,10 @@ class IntoCluster(OptionGroup, frozen=True):
     def request(
         self, what: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
     ) -> ClusterRequest:
-        """Build the request to restore `what` into the cluster at `pd`."""
+        """Build the request for a restore into the running cluster whose PD address is `pd`.
+
+        `what` specifies the backup and the data to restore.
+        """
         from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
 
         if self.disable_ttl and self.as_new:

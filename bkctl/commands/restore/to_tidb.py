@@ -93,7 +93,7 @@ class IntoTidb(OptionGroup, frozen=True):
     ] = None
 
     def password(self) -> str:
-        """Return the TiDB password from the file or else the environment variable.
+        """Return the TiDB password from --tidb-password-file, or from the environment by default.
 
         Raise UsageError if the file cannot be read.
         """

@@ -35,9 +35,9 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 class Watchers(Struct, frozen=True):
     """The settings for reporting a command's result to the metrics file and the user's hooks.
 
-    `command` is the prefix of metric names. `is_raw` marks a RawKV backup, whose scan phase has a
-    different name in the metrics. If `makes_backup` is true, the command's result is a `Report`.
-    Otherwise it is a `CommandOutcome`.
+    `command` is the prefix of the metric names. `is_raw` is true for a RawKV backup. `makes_backup`
+    is true if the command creates a backup. Such a command reports a `Report`, and any other
+    reports a `CommandOutcome`.
     """
 
     command: str
@@ -47,10 +47,10 @@ class Watchers(Struct, frozen=True):
 
 
 class Watch:
-    """A collector of one command's metrics and result, which reports them when the command ends.
+    """A reporter that passes one command's result to the metrics file and the user's hooks.
 
-    The command stores its result in `report`. If it fails before that, the function `failed` is
-    called to create a report from the error.
+    The command stores its result in `report`. `failed` is a function that builds a report from an
+    error, for a command that fails before it has a result.
     """
 
     def __init__(self, watchers: Watchers, failed: FailedReport) -> None:
@@ -60,13 +60,16 @@ class Watch:
         self.failed = failed
 
     def listener(self, display: Listener) -> Listener:
-        """Return a listener that sends events to `display` and, if enabled, to the metrics."""
+        """Return a progress listener that updates `display` and, if requested, the metrics."""
         if self._metrics is None:
             return display
         return Listeners(display, self._metrics)
 
     def begin(self) -> None:
-        """Start collecting metrics, if requested. Raise UsageError if the file is not writable."""
+        """Start collecting metrics if --metrics-file is set.
+
+        Raise UsageError if the metrics file is not writable.
+        """
         path = self._watchers.hooks.metrics_file
         if path is None:
             return
@@ -85,8 +88,8 @@ class Watch:
     def end(self, error: BaseException | None) -> None:
         """Write the metrics file and run the user's --on-success or --on-failure hook.
 
-        `error` is the exception that ended the command, if any. A failure of either action does not
-        change the exit code.
+        `error` is the exception that ended the command, if any. The command's exit code stays the
+        same if the hook fails or the file cannot be written.
         """
         hooks, code = self._watchers.hooks, exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)

@@ -96,7 +96,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
 
 
 def _log(outcome: object) -> None:
-    """Log the "finished" event, unless the command failed before it had a result."""
+    """Write the command's result to the log as a "finished" event, if there is a result."""
     assert isinstance(outcome, CommandOutcome)
     if outcome.result is None:
         return
@@ -120,7 +120,9 @@ def _keep(ctx: Any, param: Any, value: Any) -> Any:
 
 
 def watch_options(hooks: Hooks) -> None:
-    """Do nothing: this function exists only so that Typer builds the hook options from it."""
+    """Declare the hook and metrics options for Typer, which reads only this
+    function's signature.
+    """
 
 
 def with_watch_options(command: Any, empty_app: typer.Typer) -> Any:

@@ -12,25 +12,28 @@ JOBS_PER_CORE = 4
 
 
 def default_jobs() -> int:
-    """Return half the number of usable cores, but at least 1 and at most 8."""
+    """Return the default number of workers: half the usable CPU cores, from 1 to 8."""
     return max(1, min(MAX_DEFAULT_JOBS, cores() // 2))
 
 
 def bounded_jobs(asked: int | None, default: int | None = None) -> int:
-    """Return the number of workers to use, given `asked`, the value of --jobs.
+    """Return the number of worker processes to use.
 
-    A value above four workers per core is lowered, with a notice. Without --jobs, return `default`,
-    or a number based on the core count if that is None too.
+    `asked` is the value of --jobs. It is limited to four workers per CPU core, with a notice.
+    Without --jobs, return `default` if it is set, and `default_jobs()` if not.
     """
     if asked is None:
         return default or default_jobs()
     if asked > (most := _bounded(asked)):
-        notify(f"--jobs {asked} is lowered to {most}, the limit of {JOBS_PER_CORE} per core")
+        notify(
+            f"--jobs {asked} is lowered to {most}, because bkctl runs at most {JOBS_PER_CORE} "
+            "workers per CPU core"
+        )
     return most
 
 
 def with_job_count_notice(listener: Listener, asked: int | None) -> Listener:
-    """Wrap `listener` to log a notice if the plan has fewer tasks than `--jobs` has workers."""
+    """Wrap a progress listener to tell the user if --jobs exceeds the number of tasks to run."""
     return listener if asked is None else Listeners(listener, _FewTasksNotice(_bounded(asked)))
 
 

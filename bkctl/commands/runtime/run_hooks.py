@@ -39,7 +39,10 @@ def run_hook(
     exit_code: int,
     seconds: float = HOOK_SECONDS,
 ) -> None:
-    """Run a hook for at most `seconds`, and log any failure as a warning that names `option`."""
+    """Run the user's --on-success or --on-failure shell command, with a timeout of `seconds`.
+
+    If it fails, log a warning. `option` is the option's name, for that warning.
+    """
     sys.stderr.flush()
     try:
         process = subprocess.Popen(

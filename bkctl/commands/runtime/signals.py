@@ -36,10 +36,11 @@ class Stop:
 
 @contextlib.contextmanager
 def stop_on_signal() -> Iterator[Stop]:
-    """Yield a `Stop` that records the first signal; a second signal raises CancelledError.
+    """Let the block stop gracefully on a signal such as Ctrl-C, by yielding a flag for it to check.
 
-    Code in the block may raise CancelledError(0), which is re-raised with the real signal number.
-    Once the block completes, the outcome is final and later signals are ignored.
+    The first signal only sets the `Stop` flag. A second signal raises CancelledError immediately.
+    If the block raises CancelledError(0), the 0 is replaced with the signal's number. Signals that
+    arrive after the block has completed are ignored.
     """
     interrupts.unsettle()
     stop = Stop()

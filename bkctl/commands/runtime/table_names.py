@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def load_table_names(spec: StorageSpec, name: str, cipher: Cipher | None = None) -> None:
-    """Use a finished backup's table names for all keys that are displayed from now on.
+    """Load the table names of a finished backup, so that later output shows them in keys.
 
     If the names cannot be read, keys are shown with table IDs instead.
     """

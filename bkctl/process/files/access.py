@@ -17,7 +17,7 @@ _PRIVATE, _GROUP_READABLE = 0o077, 0o027
 
 
 class _CurrentModes:
-    """The process-wide state of the permission settings for new files.
+    """The permissions that this process currently gives to the files that it creates.
 
     `outside` is the user's original umask, or -1 if bkctl has not changed the umask.
     """

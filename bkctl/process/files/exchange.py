@@ -11,9 +11,10 @@ _RENAME_EXCHANGE = 2
 
 
 def exchange(one: Path, other: Path) -> None:
-    """Swap two entries of one file system atomically, so that neither is ever missing.
+    """Atomically swap two files or directories on the same file system.
 
-    Raise OSError on failure, including if the file system or the C library does not support it.
+    Both paths exist at all times. Raise OSError if the swap fails or the system does not support
+    it.
     """
     library = ctypes.CDLL(None, use_errno=True)
     try:

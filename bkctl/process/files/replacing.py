@@ -13,7 +13,7 @@ from pathlib import Path
 
 
 def check_replaceable(path: Path) -> None:
-    """Raise OSError unless the file can be written: its directory must allow new files."""
+    """Raise OSError if `replace_file` would be unable to write the file at `path`."""
     os.unlink(_write_temporary(_target(path), b"", 0))
 
 

@@ -61,7 +61,10 @@ def empty_folder(folder: int, kept: str = "") -> None:
 
 
 class _Level(Struct):
-    """An open directory, its name in its parent, and the entries that remain to be removed."""
+    """The state of one directory during a recursive deletion.
+
+    It holds the open directory, its name, and the entries that remain to be deleted.
+    """
 
     folder: int
     name: str
@@ -96,7 +99,7 @@ def _empty(levels: list[_Level]) -> OSError | None:
 
 
 def _remove_next(levels: list[_Level]) -> None:
-    """Unlink the next entry, or descend into it if it is a directory."""
+    """Delete the next file of the directory being emptied, or enter its next subdirectory."""
     level = levels[-1]
     name = level.left.pop()
     if not stat.S_ISDIR(os.stat(name, dir_fd=level.folder, follow_symlinks=False).st_mode):
