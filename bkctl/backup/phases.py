@@ -163,11 +163,13 @@ def _prepare_lock_resolution(
     context: RunContext,
     lost: Sequence[Span] = (),
 ) -> BackupTask:
-    """Prepare the workers' task for resolving transaction locks, if the request enables that.
+    """Return the workers' task with what they need to resolve transaction locks, if that is
+    enabled.
 
-    For an offline cluster, the task gets a map from keys to the stores that hold them. The `lost`
-    key ranges are left out of that map: if a primary key is in one, a missing commit record proves
-    nothing about the transaction.
+    For an offline cluster, the task gets a map from keys to the stores that hold them.
+
+    The key ranges `lost` to corruption are left out of that map. If a transaction's primary key is
+    in one of them, a missing commit record proves nothing about its outcome.
     """
     if not job.request.resolve_locks or job.scope.is_raw:
         return task
@@ -183,11 +185,11 @@ def _prepare_lock_resolution(
 
 
 def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
-    """Return one range per Region, pointing to the store with the Region's selected replica.
+    """Return each Region's key range with the store in which to look up transaction status for it.
 
-    Regions outside the requested keys are included, because a primary key can be anywhere. Regions
-    without a quorum are included only with `allow_minority`: no more information about their
-    transactions will ever be available.
+    That store has the Region's selected replica. Regions outside the backup's key range are
+    included, because a transaction's primary key can be anywhere. Regions without a Raft quorum are
+    included only with `allow_minority`.
     """
     excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
     numbers = chosen.numbers
@@ -199,11 +201,11 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
 
 
 def _staging_cipher(job: Job) -> Cipher | None:
-    """Return a random cipher for staged files, so that an encrypted store leaves no plaintext on
-    disk.
+    """Return a random cipher with which to encrypt temporary backup files, or None if none is
+    needed.
 
-    Return None if no store is encrypted, if the backup itself is encrypted, or if files are staged
-    at their destination.
+    It keeps the data of an encrypted store from being written to local disk in plaintext. None is
+    needed if the backup itself is encrypted, or if files are staged at their destination.
     """
     request = job.request
     is_encrypted = any(source.is_encrypted for source in job.stores.sources)

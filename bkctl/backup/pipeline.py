@@ -153,7 +153,9 @@ def take_backup(
 
 
 def _describe_refused_ranges(read: ReadPlan) -> str:
-    """Return an early warning, before hours of reading, that some ranges are certain to fail."""
+    """Return a warning that some key ranges are certain to fail, to show before
+    the backup starts.
+    """
     first = read.refused[0]
     more = f" (and {len(read.refused) - 1:,} more)" if len(read.refused) > 1 else ""
     return (
@@ -213,17 +215,18 @@ def _prepare_job(
     started_at: float,
     notify: Callable[[str], None],
 ) -> Job:
-    """Build the job: look up its base backup, time range and name, and hold
-    back GC if requested.
+    """Determine a backup's base backup, time range and name, and return them as a Job.
+
+    If requested, also set a service GC safe point.
     """
     store_id = _store_id(request, stores)
     subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
     base = find_start(request, scope, subject, storage, notify)
     if is_older_than_base(stores, base):
         notify(
-            f"{stores.path} has fewer writes than when the newest backup was taken: it is an "
-            "older copy, or was recreated; the missing writes remain in the earlier backups, and "
-            "the name 'latest' still refers to those"
+            f"{stores.path} has fewer writes than when the newest backup was taken, so the store "
+            "is an older copy or was recreated. The missing writes remain in the earlier "
+            "backups, and the backup name 'latest' still refers to those backups"
         )
     scope = structs.replace(scope, start_ts=base.start_ts)
     name, resumes = request.name, request.resume
@@ -352,9 +355,10 @@ def protect_from_gc(
 
 
 def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[ReadPlan, Claimed]:
-    """Reserve the backup name, or resume the incomplete backup; return the plan and the claim.
+    """Reserve the name of a new backup, or reopen the incomplete backup that is being resumed.
 
-    A resumed backup splits its files by table only if the original run did.
+    Return the read plan and the reserved backup directory. A resumed backup splits its files by
+    table only if the original run did.
     """
     request = job.request
     backup_dir = BackupDir(job.storage, job.name)
@@ -453,7 +457,7 @@ def _publish(
 def _with_named_keys(
     request: BackupRequest, opened: RenewableStores, store_id: int, context: RunContext
 ) -> Scope:
-    """Return the backup's scope, with key bounds that were specified as table names resolved to
+    """Return the backup's scope, after converting table names in its start and end keys to real
     keys.
 
     The table IDs are looked up in the TiDB schemas of the stores.

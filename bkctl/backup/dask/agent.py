@@ -72,7 +72,6 @@ class Agent:
                     self._take(*self._inbox.popleft())
 
     def _read(self) -> None:
-        """Queue the pending requests, and detect whether the Dask worker is gone."""
         try:
             while self._connection.poll():
                 number, parcel = self._connection.recv()

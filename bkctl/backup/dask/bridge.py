@@ -51,7 +51,7 @@ class About(Struct, frozen=True):
 
 
 class AgentProcess:
-    """A Dask worker's handle on an agent subprocess."""
+    """The agent subprocess that a Dask worker starts to read a TiKV store on its machine."""
 
     def __init__(self, processes: int) -> None:
         """Start the agent with `processes` workers; raise OSError if that fails."""
@@ -108,7 +108,7 @@ class AgentProcess:
 
     @property
     def death(self) -> str:
-        """A message that describes how the agent exited; waits for the exit."""
+        """A message that describes how the agent process exited. Reading it waits for the exit."""
         self.wait()
         return f"{_GONE} ({describe_exit(self._process.returncode).how})"
 
@@ -127,9 +127,9 @@ class AgentProcess:
 
 
 class Lease:
-    """A handle that keeps an agent alive while Dask holds it; it cannot move to another worker.
+    """An object that keeps an agent subprocess running for as long as Dask holds a reference to it.
 
-    `agent` is None if the agent could not be started.
+    It cannot be moved to another Dask worker. `agent` is None if the agent could not be started.
     """
 
     def __init__(self, agent: AgentProcess | None) -> None:
@@ -150,7 +150,10 @@ def about(dask_worker: Any) -> About:
 
 
 def open_agent(worker_id: str, processes: int) -> Lease:
-    """Start an agent and return its lease (a Dask task); start none if the worker has restarted."""
+    """Start an agent subprocess on this Dask worker, and return the Lease that keeps it running.
+
+    This runs as a Dask task. No agent is started if the worker has restarted and so has a new ID.
+    """
     from distributed import get_worker
 
     if get_worker().id == worker_id:
@@ -171,9 +174,10 @@ def ask(lease: Lease, question: Parcel) -> Parcel:
 
 
 def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
-    """Run a RangeJob on an agent, and publish its events under the Dask `topic` (a Dask task).
+    """Run a backup job on a remote agent, and publish its progress events under the Dask `topic`.
 
-    All events are published before this task ends. The last one is JobDone or JobLost.
+    This runs as a Dask task, and all events are published before it ends. The last event is JobDone
+    or JobLost.
     """
     from distributed import get_worker
 
@@ -212,7 +216,6 @@ async def close(lease_keys: Sequence[str], dask_worker: Any) -> None:
 
 
 def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess]:
-    """Return the agents on this Dask worker whose leases have the Dask keys `lease_keys`."""
     leases = [dask_worker.data[key] for key in lease_keys if key in dask_worker.data]
     return [lease.agent for lease in leases if lease.agent is not None]
 

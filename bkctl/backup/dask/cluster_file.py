@@ -53,7 +53,10 @@ class Place(Struct, frozen=True):
 
 
 class ClusterStore(Struct, frozen=True):
-    """A store's ID and its locations; the last location that matches a Dask worker is used."""
+    """A TiKV store in the cluster file: its ID, and its paths on the Dask workers.
+
+    If several entries match a Dask worker, the last one is used.
+    """
 
     id: int
     places: tuple[Place, ...]
@@ -64,7 +67,8 @@ class ClusterStore(Struct, frozen=True):
         return self.places[0].paths["path"]
 
     def options_on(self, options: SourceOptions, *names: str) -> SourceOptions | None:
-        """Return `options` with the store's paths on the Dask worker that has these names.
+        """Return `options` with the paths that this store has on one Dask worker, identified by its
+        names.
 
         Return None if the cluster file has no paths for that worker.
         """
@@ -111,7 +115,10 @@ def _load(path: Path) -> dict[str, Any]:
         text = decode_text(read_small(path, _MAX_BYTES))
         if any(line.count(".") > _MAX_DOTS for line in text.splitlines()):
             # Parsing deeply nested dotted keys takes memory quadratic in their depth.
-            raise UsageError(f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots")
+            raise UsageError(
+                f"{path}: invalid cluster file: a line has more than {_MAX_DOTS} dots, which "
+                "is the limit for nested TOML keys"
+            )
         document: dict[str, Any] = toml_text.loads(text)
     except OSError as e:
         raise UsageError(f"cannot read {path}: {os_error_reason(e)}; check --cluster") from None

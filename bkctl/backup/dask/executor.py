@@ -51,7 +51,10 @@ class _Sent(Struct, eq=False):
 
 
 class DaskExecutor:
-    """An Executor that uses Dask workers; all methods must be called from one thread."""
+    """An executor that runs backup jobs on the stores' own machines, through Dask workers.
+
+    All methods must be called from one thread.
+    """
 
     def __init__(
         self, scheduler: Scheduler, stores: Sequence[ClusterStore], *, grace: float = GRACE_SECONDS
@@ -151,9 +154,11 @@ class DaskExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Resolve the transaction locks in `ranges` before the scan, and return the task unchanged.
+        """Determine the outcome of the transaction locks in the key `ranges` before they are
+        scanned.
 
-        The coordinator does this, because no single machine can read all stores.
+        The coordinator does this, because no single machine can read all stores. `task` is returned
+        unchanged.
         """
         sources = [own.first for own in self._readers]
         self._decisions = decide_locks(sources, ranges, task.end_ts, routes)
@@ -221,8 +226,9 @@ class DaskExecutor:
         future.add_done_callback(lambda _: self._inbox.put((token, [])))
 
     def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
-        """Append a job's events to `events`; an empty `job_events` means that
-        its Dask task ended.
+        """Append a backup job's progress events to `events`.
+
+        An empty `job_events` means that the job's Dask task has ended.
         """
         sent = self._sent.get(token)
         if sent is None:
@@ -305,7 +311,8 @@ class DaskExecutor:
                 )
 
     def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
-        """Start another agent for a store, with the same snapshot state as the store's first agent.
+        """Start an additional agent that reads the same state of a store as the store's first
+        agent.
 
         This runs in a background thread.
         """

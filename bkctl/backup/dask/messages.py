@@ -39,8 +39,8 @@ class Parcel:
 
 
 class Question(Struct, frozen=True):
-    """A request that a remote agent call a `WorkerStore` method with `args` and
-    return the result.
+    """A request to a remote agent: call one `WorkerStore` method with `args`, and return its
+    result.
     """
 
     method: Callable[..., Any]
@@ -55,7 +55,10 @@ class Refused(Struct, frozen=True):
 
     @classmethod
     def of(cls, error: BkctlError) -> Refused:
-        """Build the reply for a BkctlError, using its nearest class in `bkctl.errors`."""
+        """Convert an exception to an error reply that can be sent to another machine.
+
+        The reply names the exception's nearest class that is defined in `bkctl.errors`.
+        """
         known = (each.__name__ for each in type(error).__mro__ if _own_error(each.__name__))
         return cls(next(known, "BkctlError"), str(error))
 

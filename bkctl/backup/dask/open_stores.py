@@ -27,13 +27,16 @@ _T = TypeVar("_T")
 
 
 class Readers(Struct, eq=False):
-    """The agents that read one store during a run, and those that are still starting.
+    """The remote agents that read one TiKV store during a distributed backup.
 
-    The plan is based on `first`, from which the Regions in `chosen` are read. `waiting` are the
-    jobs that have no free agent. `joining` are the starting agents by Dask worker address, and
-    `tried` the addresses that need not be tried again. `without_agent_since` is when the last agent
-    was lost, and `trouble` is why a replacement failed. Starting agents give up once `is_over` is
-    set.
+    `first` is the store as its first agent opened it, and the backup plan is based on it. `chosen`
+    are the Regions to read from this store. `waiting` are the jobs for which no agent is free.
+
+    `joining` maps Dask worker addresses to agents that are still starting. They give up once
+    `is_over` is set. `tried` are the addresses that need not be tried again.
+
+    `without_agent_since` is the time at which the last agent was lost. `trouble` is the reason why
+    no replacement could be started.
     """
 
     store: ClusterStore

@@ -85,12 +85,17 @@ class RemoteAgent:
         self._scheduler.run([self.worker.address], bridge.cancel, self.place)
 
     def release(self) -> None:
-        """Release the agent's lease without contacting it, because it may no longer exist."""
+        """Let Dask stop the remote agent, without contacting the agent, which
+        may no longer exist.
+        """
         self._lease.release()
 
 
 def close_agents(scheduler: Scheduler, agents: Sequence[RemoteAgent]) -> None:
-    """Stop agents and wait for them; unreachable agents exit when Dask drops their leases."""
+    """Stop the remote agents, and wait for them to exit.
+
+    An unreachable agent exits later, when Dask drops its Lease object.
+    """
     if agents and not scheduler.is_lost:
         places = [agent.place for agent in agents]
         addresses = sorted({agent.worker.address for agent in agents})
@@ -134,8 +139,9 @@ class RemoteSource:
         facts = self._facts = self.agent.ask(WorkerStore.finish)
         if facts.ident.store_id != self.agent.store:
             raise SourceError(
-                f"store {self.agent.store} on {self.agent.host}: {facts.path} is store "
-                f"{facts.ident.store_id}; correct the path in the --cluster file"
+                f"store {self.agent.store} on {self.agent.host}: the directory holds the wrong "
+                f"store: {facts.path} is store {facts.ident.store_id}; correct the path in the "
+                "--cluster file"
             )
         self.path = Path(f"{self.agent.host}:{facts.path}")
         self.ident, self.replica_statuses = facts.ident, facts.replica_statuses
@@ -206,10 +212,10 @@ class _FetchedRecords:
 
 
 def difference(own: RemoteSource, first: RemoteSource, chosen: Iterable[Choice]) -> str:
-    """Explain why the store snapshot `own` cannot replace the snapshot `first` in a running backup.
+    """Return the reason why a second snapshot of a store cannot replace the first in a backup.
 
-    Return "" if it can: both are of the same store, and each of the `chosen` Regions is in the same
-    Raft state in both.
+    Return "" if the snapshot `own` can replace `first`. For that, both must be of the same store,
+    and each of the `chosen` Regions must have the same Raft state in both.
     """
     if own.ident != first.ident:
         return f"the directory holds store {own.ident.store_id} of cluster {own.ident.cluster_id}"

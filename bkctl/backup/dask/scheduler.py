@@ -159,10 +159,10 @@ class Scheduler:
     def run(
         self, workers: list[str], function: Any, *args: Any, seconds: float = _CALL_SECONDS
     ) -> dict[str, Any]:
-        """Run a function on workers outside their task queues; map each address to its result or
-        error.
+        """Call a function directly on Dask workers, bypassing their task queues.
 
-        Return an empty mapping if this takes longer than `seconds`.
+        Return a mapping from each worker's address to its result or error. The mapping is empty if
+        the call takes longer than `seconds`.
         """
         answers = run_in_daemon_thread(
             lambda: self._client.run(function, *args, workers=workers, on_error="return")
@@ -210,10 +210,10 @@ def run_in_daemon_thread(call: Callable[[], _T]) -> futures.Future[_T]:
 
 
 def _slots(resources: Mapping[str, float], threads: int) -> dict[int, int]:
-    """Map store ID to a Dask worker's concurrent job count, limited by its number of threads.
+    """Return how many jobs a Dask worker can run at once for each store, by store ID.
 
-    Each job occupies one thread. The counts come from the worker's resources: `--resources
-    store-4=2`.
+    The counts come from the worker's resources: `--resources store-4=2` allows two jobs for store
+    4. No count exceeds the worker's number of threads.
     """
     return {
         int(name.removeprefix(RESOURCE)): max(1, min(int(count), threads))

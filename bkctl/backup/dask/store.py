@@ -28,7 +28,7 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class RemoteStoreFacts(Struct, frozen=True):
-    """The properties of an opened remote store; see `bkctl.cluster.open_store.OpenStore`."""
+    """The properties of a TiKV store that a remote agent reports after it has opened the store."""
 
     ident: StoreIdent
     path: Path
@@ -63,9 +63,10 @@ class WorkerStore:
         self._tasks: tuple[BackupTask, BackupTask] | None = None
 
     def open(self, options: SourceOptions, place: str) -> bool:
-        """Snapshot the store, and return whether it has a Raft log to apply with `apply`.
+        """Take a snapshot of the TiKV store, and return whether the store has a Raft log.
 
-        `place` is the identifier by which the coordinator knows this agent.
+        If it has one, call `apply` to apply it. `place` is the identifier by which the coordinator
+        knows this agent.
         """
         self._place = place
         self._source = RaftSource(options, self._is_cancelled, is_led=True)
@@ -123,7 +124,10 @@ class WorkerStore:
     def blocking_locks(
         self, spans: Sequence[tuple[bytes, bytes]], end_ts: int
     ) -> list[tuple[bytes, bytes]]:
-        """Return (data key, value) of the locks within `spans` that block a read at `end_ts`."""
+        """Return the transaction locks in the key ranges `spans` that block a read at `end_ts`.
+
+        Each lock is a key-value pair of the lock column family.
+        """
         return [
             (data_key, value)
             for span in spans
@@ -132,8 +136,9 @@ class WorkerStore:
         ]
 
     def localise(self, job: RangeJob) -> RangeJob:
-        """Return the job with this machine's store snapshot, staging directory
-        and rate limit file.
+        """Return a copy of a backup job whose paths are valid on this machine.
+
+        The paths are those of the store snapshot, the staging directory and the rate limit file.
         """
         if self._tasks is None or self._tasks[0] != job.task:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].view)

@@ -29,10 +29,10 @@ class JoinedRange(BackupRange, frozen=True, gc=False):
 
 
 def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupRange]:
-    """Join small adjacent ranges if there are many, and return all ranges in their original order.
+    """Merge small adjacent key ranges, so that a backup has fewer ranges to process.
 
-    `sizes` estimates range sizes from the store's files. Enough ranges remain to keep all `jobs`
-    busy.
+    Return all ranges in their original order. Ranges are merged only if there are many, and enough
+    remain to keep `jobs` workers busy. `sizes` estimates the size of a range.
     """
     most = len(ranges) // max(_MIN_PIECES, jobs * _PIECES_PER_JOB)
     if most < 2:
@@ -41,7 +41,10 @@ def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupR
 
 
 def members_of(brange: BackupRange) -> tuple[BackupRange, ...]:
-    """Return the members of a joined range, or a tuple of just the range if it is not joined."""
+    """Return the original key ranges that were merged into `brange`.
+
+    If it is not a merged range, return a tuple that contains only `brange`.
+    """
     return brange.members if isinstance(brange, JoinedRange) else (brange,)
 
 
@@ -114,9 +117,6 @@ def _joined(group: Sequence[BackupRange]) -> BackupRange:
 
 
 def _sum(group: Iterable[BackupRange], estimate: str) -> int | None:
-    """Sum the attribute `estimate` over the ranges' Regions; return None if any
-    value is missing.
-    """
     of_region = attrgetter(estimate)
     found: list[int | None] = [of_region(brange.region) for brange in group]
     return None if None in found else sum(each or 0 for each in found)

@@ -95,12 +95,14 @@ class FairShares:
 
 
 class RunResult(Struct):
-    """The result of a run: the files of the finished ranges, and the failures.
+    """The result of backing up a set of key ranges: the files written, and the ranges that failed.
 
-    `unchanged` are the raw user key ranges that needed no file because they match the base backup.
-    `in_full` are those backed up in full, and `contents` are the ranges' content digests.
-    `has_losses` means that workers died and may have left unreferenced files. `lost` are the keys
-    omitted because of corruption. `newest_ts` is the newest commit timestamp seen.
+    `unchanged` are the key ranges that needed no file because they match the base backup. `in_full`
+    are the key ranges that were backed up in full. `contents` holds digests of the ranges' data.
+    `lost` are the keys that were omitted because of corruption.
+
+    `has_losses` is true if worker processes died, which may have left unreferenced files.
+    `newest_ts` is the newest commit timestamp seen.
     """
 
     done: int = 0
@@ -150,9 +152,9 @@ class BackupRun:
         self._result = RunResult()
 
     def run(self) -> RunResult:
-        """Back up all ranges, and return their files and failures.
+        """Back up all key ranges, and return the files written and the ranges that failed.
 
-        When `is_cancelled` becomes true, running ranges stop before their next batch of entries.
+        When `is_cancelled` returns true, the workers stop before their next batch of records.
         """
         while True:
             if self._is_cancelled() and not self._result.cancelled:
@@ -268,9 +270,10 @@ class BackupRun:
             self._listener.range_failed(worker, backup_range, kind, message)
 
     def _handle_lost_job(self, lost: JobLost) -> None:
-        """Handle a worker's death: fail the range it was scanning, and resubmit its other ranges.
+        """Handle the death of a worker process during a backup job.
 
-        Files of the resubmitted ranges may already have been in flight.
+        The key range that it was scanning fails, and its other ranges are submitted again. Some
+        files of those ranges may already have been uploading.
         """
         self._result.has_losses = True
         if self._is_cancelled():

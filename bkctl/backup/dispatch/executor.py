@@ -40,7 +40,11 @@ class Runner(Protocol):
 
 
 class Executor(Runner, Protocol):
-    """An interface for opening stores and running RangeJobs, each with the ranges of one store."""
+    """An interface that opens TiKV stores and runs backup jobs on them, locally or on other
+    machines.
+
+    Each job backs up key ranges of a single store.
+    """
 
     def open_stores(
         self,
@@ -81,8 +85,8 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Prepare to resolve the transaction locks in `ranges`, and return the task for the
-        workers.
+        """Prepare for resolving the transaction locks in `ranges`, and return the workers'
+        settings.
 
         An executor either adds the data that workers need to the task, or resolves the locks
         itself. For an offline cluster, `routes` map each key to the store that has its selected

@@ -22,7 +22,10 @@ from bkctl.store.open_store import SourceOptions
 
 
 def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Run a RangeJob in a worker process, importing the worker's modules only there."""
+    """Back up the key ranges of a job in a worker process.
+
+    The modules that do the work are imported here, so that the parent process need not load them.
+    """
     from bkctl.backup.worker.main import begin_job
 
     return begin_job(job, emit, cancelled)
@@ -46,7 +49,9 @@ class LocalExecutor:
         self._elect = elect
 
     def electing(self, elect: Elect) -> LocalExecutor:
-        """Return an executor with the same workers that delegates replica selection to `elect`."""
+        """Return an executor with the same workers that calls `elect` to select each Region's
+        replica.
+        """
         return LocalExecutor(self.pool, self._jobs, elect)
 
     @property

@@ -76,7 +76,10 @@ def pause_for(seconds: float, timeout: Timeout, is_cancelled: Callable[[], bool]
 
 
 def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) -> RunResult:
-    """Merge the results of a run and its retry; `kept` are the failures that were not retried."""
+    """Merge the result of a backup attempt with the result of retrying its failed key ranges.
+
+    `kept` are the failures that were not retried.
+    """
     return RunResult(
         before.done + after.done,
         before.done_ranges + after.done_ranges,

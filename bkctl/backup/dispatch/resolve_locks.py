@@ -52,11 +52,11 @@ def resolve_locks(
     is_cancelled: Callable[[], bool],
     timeout: Timeout | None = None,
 ) -> RunResult:
-    """Have the cluster resolve the locks of failed ranges, retry them, and return the merged
-    result.
+    """Ask the running cluster to resolve blocking transaction locks, and retry the locked key
+    ranges.
 
-    A follower may apply the resolution later, so ranges are retried until `timeout` expires, by
-    default after one minute.
+    Return `result` merged with the results of the retries. A follower replica may see the resolved
+    locks only later, so retries continue until `timeout` expires (one minute by default).
     """
     timeout = timeout or Timeout(_APPLY_SECONDS)
     end = partial(end_locks, ask=ask)

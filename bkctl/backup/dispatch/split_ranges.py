@@ -55,10 +55,10 @@ def balance(
 
 
 class Sizes:
-    """A size estimator for key ranges, which attributes each SST file's bytes to its first key.
+    """An estimator of how many bytes a store holds in a key range.
 
-    Blob files can overlap arbitrarily, so their bytes are spread evenly over the file start keys
-    between their first and last key.
+    Each SST file counts entirely at its first key. The size of a Titan blob file is divided evenly
+    among the SST first keys that are within the blob file's key range.
     """
 
     def __init__(self, files: Iterable[LiveFile], blobs: Sequence[BlobFileMeta]) -> None:
@@ -72,7 +72,6 @@ class Sizes:
         self._before = [0, *accumulate(sizes)]
 
     def _spread(self, blobs: Iterable[BlobFileMeta]) -> list[int]:
-        """Return the blob file bytes attributed to each entry of `keys`."""
         rises = [0.0] * (len(self.keys) + 1)
         for blob in blobs:
             first = bisect_left(self.keys, blob.smallest_key)
@@ -96,8 +95,11 @@ class Sizes:
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
     def split_keys_within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
-        """Yield each file start key in (start, end), with the estimated bytes from `start` to that
-        key.
+        """Yield the keys at which the key range (start, end) can be split, each with a size
+        estimate.
+
+        The keys are the first keys of SST files. The estimate is the number of bytes from `start`
+        to the key.
         """
         first = self._first(start)
         for number in range(bisect_right(self.keys, start), bisect_left(self.keys, end)):

@@ -111,7 +111,10 @@ def without_unchanged(
     end_ts: int,
     find: FindChanges = find_changes_here,
 ) -> tuple[Plan, tuple[LiveFile, ...]]:
-    """Return the plan without its unchanged ranges, and the SST files that need not be read."""
+    """Remove from an incremental backup's plan the key ranges that cannot have changed.
+
+    Return the reduced plan, and the SST files that need not be read.
+    """
     changes = find(source, plan.ranges, start_ts, end_ts)
     skipped = (*plan.skipped, *changes.skipped)
     plan = replace(plan, ranges=changes.ranges, skipped=skipped, unchanged=changes.unchanged)
@@ -119,8 +122,9 @@ def without_unchanged(
 
 
 class _Properties(Struct, frozen=True):
-    """An SST file's commit timestamp range, and whether it is free of RocksDB
-    deletes and merges.
+    """The properties of an SST file that show whether an incremental backup can skip it.
+
+    These are its range of commit timestamps, and whether it is free of RocksDB deletes and merges.
     """
 
     min_ts: int

@@ -16,11 +16,11 @@ from bkctl.store.open_store import Source
 
 
 def check_untracked_ssts(source: Source) -> None:
-    """Raise CorruptionError if an untracked SST file has records that the store snapshot is
-    missing.
+    """Raise CorruptionError if the store has data in an SST file that its MANIFEST does not list.
 
-    A file is detected by newer sequence numbers or, if no process has the store open, by a first or
-    last key that is not in the snapshot.
+    Such data is recognized by RocksDB sequence numbers that are newer than the store snapshot. If
+    no process has the store open, it is also recognized by a first or last key that is missing from
+    the snapshot.
     """
     for path in source.unknown_files:
         what = _lost_records(path, source)

@@ -45,10 +45,10 @@ _SHOWN = 5
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:
-    """Return whether a backup can include table schemas for br, which requires files split by
-    table.
+    """Return whether a backup can include the table schemas that br needs to restore tables.
 
-    That is the case for a full API V1 backup that covers all of TiDB's meta keys.
+    It must be a full backup of API V1 data that covers all of TiDB's meta keys. The files of such a
+    backup must be split by table.
     """
     return kind == "full" and api_version == API_V1 and covers_schemas(covered)
 
@@ -129,11 +129,13 @@ def describe_tables(
     limit: int = MAX_INLINE_BYTES,
     notify: Callable[[str], None] = lambda note: None,
 ) -> tuple[BackupMeta, list[str]]:
-    """Return the backup metadata with table schemas for br, and the names of the omitted tables.
+    """Add the table schemas that br needs to a backup's metadata.
 
-    Lists larger than `limit` bytes are written to index objects in the same directory as
-    backupmeta. No such objects remain after a failure, or if there are no tables. `notify` receives
-    the statements that the user must run after `br restore`.
+    Return the new metadata, and the names of the tables that were omitted. `notify` receives the
+    SQL statements that the user must run after `br restore`.
+
+    A list of schemas or files that exceeds `limit` bytes is written to separate index files next to
+    backupmeta. No index files remain after a failure, or if there are no tables.
     """
     snapshot = BackupSnapshot(backup_dir, meta.files, cipher)
 
@@ -224,8 +226,10 @@ class _SchemaCollector:
         )
 
     def _messages(self) -> Iterator[tuple[backup_pb2.Schema, list[BackupFile]]]:
-        """Yield the Schema message and files of each table, and a message for
-        each empty database.
+        """Yield each table's protobuf Schema message for backupmeta, together with the table's
+        files.
+
+        An empty database also gets a Schema message.
         """
         for database in self._schemas.databases:
             if database.is_system:
@@ -274,9 +278,9 @@ class _SchemaCollector:
         ]
 
     def _write_file_index(self, files: list[BackupFile]) -> tuple[IndexObject, ...]:
-        """Write the file list to index objects if it is too large for backupmeta, and return them.
+        """Write the list of SST files to separate index files if it is too large for backupmeta.
 
-        Files of the same range are listed next to each other.
+        Return the index files. SST files of the same key range are listed next to each other.
         """
         listed = self._meta_writer.open(FILES)
         encoded = [
@@ -291,8 +295,9 @@ class _SchemaCollector:
         return tuple(listed.objects)
 
     def _collations(self) -> str:
-        """Return mysql.tidb's new-collations setting as text, or "" if that
-        table is not backed up.
+        """Return TiDB's setting of whether new collations are enabled, as stored in mysql.tidb.
+
+        Return "" if that table is not in the backup.
         """
         for database in self._schemas.databases:
             if database.name.lower() != "mysql":

@@ -49,7 +49,10 @@ _MAX_CLOCK_ERROR = (86400 * 1000) << LOGICAL_BITS
 def with_recovery_points(
     covered: Iterable[CoveredKeys], job: Job, read: ReadPlan, newest_commit_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """Return the covered key ranges, each annotated with its recovery point."""
+    """Add a recovery point to each key range that a backup covers, and return the ranges.
+
+    The recovery point is the latest timestamp up to which the range has no missing writes.
+    """
     end_ts = _guaranteed_end_ts(job, newest_commit_ts)
     limited_ranges = _ranges_with_earlier_recovery_point(job, read, end_ts)
     recovery_points = RecoveryPoints.of(
@@ -59,11 +62,10 @@ def with_recovery_points(
 
 
 def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
-    """Return the read plan with a digest of the store's state on each key range that may still
-    change.
+    """Mark the planned key ranges whose data could differ in a later snapshot of the store.
 
-    These are the ranges for which a later store snapshot could return different data. A resumed
-    backup keeps the checkpoint of such a range only if the digest is unchanged.
+    Return the read plan, in which each such range carries a digest of the store's current state. A
+    resumed backup reuses the checkpoint of such a range only if the digest is unchanged.
     """
     scope = job.scope
     end_ts = scope.end_ts
@@ -132,10 +134,10 @@ def _guaranteed_end_ts(job: Job, newest_commit_ts: int) -> int:
 
 
 def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
-    """Return whether this machine's clock is behind the stores' last write by over the GC life
-    time.
+    """Return whether this machine's clock is too far behind the time of the stores' last write.
 
-    In that case, GC may already have removed the versions at a timestamp taken from this clock.
+    The limit is the GC life time. Beyond it, GC may already have removed the versions at a
+    timestamp taken from this clock.
     """
     if job.knows_gc or job.scope.has_plain_keys:
         return False
@@ -146,8 +148,9 @@ def is_clock_behind(job: Job, newest_commit_ts: int) -> bool:
 
 
 def is_older_than_base(stores: Stores, base: Base) -> bool:
-    """Return whether a store has fewer writes than at the base backup, which indicates an older
-    copy.
+    """Return whether a store is an older copy than the one from which the base backup was taken.
+
+    Such a store has had fewer writes than the base backup recorded.
     """
     base_sequences = {each.store_id: each.lineage.last_sequence for each in base.lineages}
     return any(

@@ -91,9 +91,10 @@ def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Re
 
 
 def _contents(job: Job, read: ReadPlan, result: RunResult) -> tuple[Content, ...]:
-    """Return the content digests that let the next backup detect unchanged ranges.
+    """Return digests of the backed-up key ranges, with which the next backup detects unchanged
+    ones.
 
-    Return none for RawKV, whose digests are stored with each file.
+    The result is empty for RawKV data, whose digests are stored with each file.
     """
     if job.scope.is_raw:
         return ()
@@ -128,7 +129,7 @@ def refusal_report(job: Job, read: ReadPlan) -> Report:
 
 
 def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
-    """Convert uncovered key ranges to range errors with TiKV's error kinds."""
+    """Convert the key ranges that a backup does not cover to errors for the backup report."""
     return tuple(
         RangeError(
             each.region_id,
@@ -195,7 +196,10 @@ def failed_report(request: BackupRequest, error: BkctlError, start_time: float) 
 
 
 def make_meta(job: Job, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
-    """Build the backupmeta of a run in which all ranges are finished, except for any lost keys."""
+    """Build the backup metadata (backupmeta) once all key ranges are backed up.
+
+    Keys that were lost to corruption may be missing from the backup.
+    """
     scope, ident = job.scope, job.stores.ident
     raw_ranges = (RawRange(scope.start_key, scope.end_key, scope.family),) if scope.is_raw else ()
     return BackupMeta(

@@ -64,8 +64,9 @@ def claim_info(
 ) -> bytes:
     """Return the JSON content of the marker file that shows that a backup is in progress.
 
-    It holds the identity of this process, `facts`, and the settings that a resumed run must repeat.
-    It also holds the store states in `lineages`, without their file lists, which can be very long.
+    The file identifies this process, and holds the settings that a resumed run must repeat. `facts`
+    are added as further fields. `lineages` describe each store's RocksDB state, and are stored
+    without their long lists of SST files.
     """
     stores = [
         {"store_id": each.store_id, "lineage": replace(each.lineage, files={}).to_json_dict()}
@@ -163,11 +164,10 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
 
 
 def _is_of_any_base(claim: bytes | None) -> bool:
-    """Return whether the backup was started from a timestamp rather than from a specific base
-    backup.
+    """Return whether an incomplete backup was started without a specific base backup.
 
-    Such a backup read only the changes for all keys. Per-store backups never qualify, because they
-    must agree on a base.
+    Such a backup depends only on its start timestamp. The result is always false for `--part`
+    backups, because their stores must agree on a base.
     """
     parsed = parse_claim(claim)
     return parsed is not None and not parsed.base and not parsed.is_parted
@@ -192,8 +192,9 @@ def was_started_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
 
 
 def cipher_settings(cipher: Cipher | None) -> dict[str, object]:
-    """Return the encryption settings for the in-progress marker: the method and
-    a key check value.
+    """Return the encryption settings to record in a backup's in-progress marker file.
+
+    These are the encryption method, and a check value that identifies the key.
     """
     if cipher is None:
         return {}
@@ -209,13 +210,13 @@ def keep_finished(
     written_at: float = 0.0,
     others: Iterable[str] = (),
 ) -> list[FinishedRange]:
-    """Return the reusable checkpoints in key order, and delete everything else that earlier runs
-    left.
+    """Prepare to resume a backup: return its reusable checkpoints, and delete its other leftovers.
 
-    `ranges` are the plan's ranges, in key order. The returned checkpoints are within them and do
-    not overlap. `replica_statuses` identify the keys for which the Raft log is ahead of the store.
-    `written_at` is the time of the store's last write, in Unix seconds. `others` names further
-    files to keep.
+    The checkpoints are in key order, do not overlap, and lie within the planned key `ranges`, which
+    must also be in key order. `others` names further files to keep.
+
+    `replica_statuses` identify the keys for which the Raft log is ahead of the store. `written_at`
+    is the time of the store's last write, in Unix seconds.
     """
     claim = backup_dir.read_claim()
     # Earlier releases did not record the state of the store that they read.
@@ -257,15 +258,15 @@ def _started_at(claim: bytes | None) -> float:
 
 
 def _state_at(ranges: Sequence[BackupRange], span: Span) -> tuple[int, ...]:
-    """Return the store state (`as_of`) recorded for the planned key range that contains `span`'s
-    start.
-    """
     number = bisect_right(ranges, span[0], key=lambda brange: brange.data_start_key) - 1
     return ranges[number].as_of
 
 
 def _may_miss_raft_log(record: FinishedRange, span: Span, logged: KeySet) -> bool:
-    """Return whether a checkpointed range may be missing Raft log entries for the `logged` keys."""
+    """Return whether a key range that an earlier run finished may lack writes from the Raft log.
+
+    `logged` are the keys for which the Raft log is ahead of the store.
+    """
     if record.record is None or not record.record.is_alone:
         return False
     return bool(logged.within(KeyRange(span[0][1:], span[1][1:])))

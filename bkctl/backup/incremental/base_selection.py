@@ -58,13 +58,14 @@ class Base(Struct, frozen=True):
     `name` is empty if a full backup is taken instead, and `note` explains the choice. The base ends
     at `start_ts` and depends on the backups in `chain`. `sha256` is the hash of its backupmeta.
 
-    The base covers the raw user keys `covered_keys`, with the recovery points `through`. For the
-    subset `eligible_keys`, commit timestamps identify all later changes. The other keys are
-    compared with the base, for the reason in `comparison_reason`.
+    The base contains the raw user keys `covered_keys`, and `through` holds their recovery points.
+    Changes to `eligible_keys` can be found by commit timestamp. All other keys must be compared
+    with the base, and `comparison_reason` says why.
 
-    `sums` are the digests of the base's key ranges, and `contents` are those of RawKV data without
-    timestamps. Without a base, `reached` is a timestamp that earlier backups prove the cluster has
-    passed.
+    `sums` are digests of the data in the base's key ranges. `contents` are the same for RawKV data
+    without timestamps.
+
+    If there is no base, `reached` is a timestamp that the cluster is known to have passed.
     """
 
     start_ts: int
@@ -83,9 +84,10 @@ class Base(Struct, frozen=True):
 
     @property
     def unchecked(self) -> KeySet:
-        """The keys whose changes are found by commit timestamp alone, without any check.
+        """The keys for which an incremental backup must trust commit timestamps to show all
+        changes.
 
-        These are all keys if there is no base backup to check against, and no keys otherwise.
+        Without a base backup to compare with, these are all keys. With a base, the set is empty.
         """
         return NO_KEYS if self.name else ALL_KEYS
 
@@ -97,15 +99,17 @@ def find_base(
     full_every: int | None = None,
     nothing: bytes | None = None,
 ) -> Base:
-    """Return the base for an incremental backup that ends at `end_ts`.
+    """Choose the base backup for an incremental backup that ends at `end_ts`.
 
-    For RawKV data without timestamps, `nothing` is the digest of an empty key range (see
-    `bkctl.backup.incremental.content_digests`).
+    The result has an empty name if a full backup must be taken instead. This happens if the
+    repository has only backups of other stores, of selected tables, or with another encryption key.
+    It also happens if no backup has a recovery point before `end_ts`, or if the chain's full backup
+    is at least `full_every` seconds old.
 
-    The result asks for a full backup if the repository has only backups of other stores, with
-    another encryption key or of selected tables; if no backup has a recovery point before `end_ts`;
-    or if the chain's full backup is at least `full_every` seconds old. Raise UsageError if there
-    are only backups of other data, or if the newest backup does not end before `end_ts`.
+    `nothing` is the digest of an empty key range, and is needed for RawKV data without timestamps.
+
+    Raise UsageError if there are only backups of other data, or if the newest backup does not end
+    before `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
         return Base(0, "", "a full backup, because the store has no store ID or cluster ID")
@@ -155,7 +159,10 @@ def _build_on(
     full_every: int | None,
     nothing: bytes | None,
 ) -> Base:
-    """Return the newest usable candidate as the base, or the reason for a full backup."""
+    """Choose the newest usable backup among `candidates` as the base of an incremental backup.
+
+    If a full backup must be taken instead, the result has an empty name and gives the reason.
+    """
     chains, reason = (
         catalog.chains,
         f"the end timestamp of {candidates[-1].name} was in the future when it was taken",
@@ -193,7 +200,11 @@ def _build_on(
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
-    """Return `base` with the latest timestamp that earlier backups prove the cluster has passed."""
+    """Return a copy of `base` that records how far the cluster's timestamps have advanced.
+
+    Its `reached` field is the latest timestamp that, according to earlier backups, the cluster has
+    passed.
+    """
     same = [
         backup
         for backup in _read_catalog(storage).backups
@@ -203,9 +214,10 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
 
 
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
-    """Return `base` with the latest timestamp that the backups in `same` prove the cluster passed.
+    """Return a copy of `base` that records how far the cluster's timestamps have advanced.
 
-    The store itself may no longer prove this, because GC can remove the newest commits.
+    The evidence comes from the earlier backups in `same`. The store itself may no longer show it,
+    because GC can remove the newest commits.
     """
     latest = max(same, key=_reached)
     lineages = load_chain(storage, [latest]).links[0].lineages
@@ -251,12 +263,12 @@ def _usable_keys(coverage: ChainCoverage, subject: BackupIdentity, end_ts: int) 
 def find_base_of_window(
     storage: Storage, subject: BackupIdentity, start_ts: int, *, by_clock: bool
 ) -> Base:
-    """Find the base of an incremental backup with an explicit start: the backup ending at
-    `start_ts`.
+    """Find the base of an incremental backup whose start timestamp the user specified.
 
-    If the start was specified as a relative time (`by_clock`), it rarely equals the end of a
-    backup, so the newest backup that ends before it is used. If there is no such backup, the result
-    has an empty name.
+    The base is the backup that ends at `start_ts`. If there is none, the result has an empty name.
+
+    `by_clock` means that the user specified a relative time, which rarely equals the end of a
+    backup. The newest backup that ends before `start_ts` is then used.
     """
     catalog = _read_catalog(storage)
     candidates = [
@@ -336,15 +348,18 @@ def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
 
 
 def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Return whether `backup` is unrelated to this chain, by its table filter or encryption key."""
+    """Return whether `backup` cannot be a base because of its table filter or
+    its encryption key.
+    """
     facts = backup.facts
     return bool(facts.tables) or facts.key_check != subject.key_check
 
 
 def _describe_other_encryption(catalog: Catalog, subject: BackupIdentity) -> str:
-    """Return " with this encryption" if a complete backup uses another encryption key, or "".
+    """Return words to append to the message that no earlier backup exists.
 
-    The text qualifies the message that there is no earlier backup.
+    They are " with this encryption" if a complete backup uses another encryption key. Otherwise the
+    result is empty.
     """
     keys = {backup.facts.key_check for backup in catalog.backups if backup.is_whole}
     return " with this encryption" if keys - {subject.key_check} else ""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
-    """Return the digests of a chain's key ranges at its end, in key order.
+    """Return digests of the data in each key range, as of the end of a backup chain, in key order.
 
     `nothing` is the digest of an empty range. Files without a digest, and files that a later backup
     partly replaced, are left out.
@@ -50,10 +50,10 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
 def cut_by_contents(
     ranges: Iterable[BackupRange], contents: Sequence[Content]
 ) -> Iterator[BackupRange]:
-    """Realign key ranges with the base backup's content digests, so that each can be compared.
+    """Split and merge key ranges to match those for which the base backup has digests.
 
-    The `ranges` are split and joined to match the key ranges of `contents`, and get their digests.
-    They must belong to one store snapshot, and both arguments must be in key order.
+    Each matching range gets its digest from `contents`, so that it can be compared with the base
+    backup. The `ranges` must belong to one store snapshot. Both arguments must be in key order.
     """
     for run in _group_adjacent(ranges):
         at: bytes | None = run[0].start_key
@@ -72,11 +72,10 @@ def cut_by_contents(
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Split the key ranges that must be compared with the base backup to match its digests
-    (`sums`).
+    """Split key ranges to match those for which the base backup has digests (`sums`).
 
-    Other ranges are returned unchanged. All `ranges` must belong to one store snapshot. The result
-    is in key order.
+    Only ranges that must be compared with the base backup are split. All `ranges` must belong to
+    one store snapshot. The result is in key order.
     """
     ranges = list(ranges)
     encoded = [
@@ -91,7 +90,10 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[
 def since_base(
     covered: Iterable[CoveredKeys], unchanged: Iterable[KeyRange], start_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """Return `covered` with the `unchanged` keys marked as incremental since `start_ts`."""
+    """Return a backup's covered key ranges, with the `unchanged` keys marked as incremental.
+
+    For those keys, the backup holds only the changes since `start_ts`.
+    """
     since = KeySet.of(unchanged)
     if not since:
         return tuple(covered)
@@ -142,9 +144,9 @@ def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterat
 
 
 def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
-    """Join the adjacent ranges that `content` covers into one range that carries its digest.
+    """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
 
-    If they are read from different replica states (`as_of`), return them unchanged.
+    If the ranges are read from different replica states, return them unchanged.
     """
     first = members[0]
     if len(members) == 1:

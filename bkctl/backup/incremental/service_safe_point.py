@@ -35,10 +35,10 @@ _NOT_HELD = (
 
 
 class GcHold:
-    """A context manager that keeps a service GC safe point from `begin` until the block ends.
+    """A context manager that sets a service GC safe point in PD to protect a backup from GC.
 
-    The safe point then remains for another `seconds`, by PD's clock. If PD cannot set it, the
-    backup continues without it and `notify` receives a warning.
+    The safe point is set by `begin`, and remains for `seconds` after the block ends, by PD's clock.
+    If PD cannot set it, the backup continues without it and `notify` receives a warning.
     """
 
     def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
@@ -130,7 +130,11 @@ class GcHold:
             ) from None
 
     def move_on(self) -> None:
-        """Advance the safe point to the finalized backup's end, where the next backup starts."""
+        """Advance the service GC safe point to the end timestamp of the backup that was just
+        finalized.
+
+        The next incremental backup starts at that timestamp.
+        """
         self._point = max(self._point, self._window[1] - 1)
 
     def _hold(self) -> None:

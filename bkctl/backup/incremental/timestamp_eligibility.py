@@ -225,11 +225,11 @@ def _sequence_numbers(columns: Columns) -> U64:
 
 
 def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
-    """Yield the keys in a batch of SST records whose changes a scan by commit timestamp would miss.
+    """Yield the changed keys in a batch of SST records that a scan by commit timestamp would miss.
 
-    These were written after the RocksDB sequence number `base_sequence`, and are either RocksDB
-    deletes or versions committed at or before `start_ts`. Each key is yielded as a (key, key)
-    range.
+    Only records written after the RocksDB sequence number `base_sequence` are examined. A scan
+    misses RocksDB deletes, and versions committed at or before `start_ts`. Each key is yielded as a
+    (key, key) range.
     """
     value_kind = 1
     sequences = _sequence_numbers(columns)
@@ -245,8 +245,9 @@ _READ_CHUNK_BYTES = 4 << 20
 
 
 def _raw_range(smallest: bytes, largest: bytes) -> KeyRange:
-    """Return the raw user key range between two versioned data keys; an invalid
-    key means no bound.
+    """Convert the smallest and largest of some MVCC data keys to a range of raw user keys.
+
+    If a key cannot be decoded, that end of the range is unbounded.
     """
     try:
         first = decode_data_key(smallest[:-TS_SIZE])

@@ -85,7 +85,7 @@ class Job(Struct, frozen=True):
 
 
 class StoreReads(Struct, frozen=True):
-    """The snapshot to open for one store, and the SST files to read from it.
+    """The data that a backup reads from one store: a store snapshot and a list of its SST files.
 
     `blobs` are the Titan blob files that hold values of those SST files.
     """

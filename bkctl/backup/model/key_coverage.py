@@ -60,7 +60,7 @@ def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> 
 
 
 def since_base(plan: Plan, in_base: KeySet, by_timestamp: KeySet, is_raw: bool) -> Plan:
-    """Split and mark the plan's ranges according to how an incremental backup must read them.
+    """Split a plan's key ranges, and mark each with how an incremental backup must read it.
 
     Keys outside `in_base` are backed up in full. For keys in `by_timestamp`, changes are found by
     commit timestamp. All other keys are compared with the base backup.
@@ -143,10 +143,10 @@ def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[Un
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Pair each backup range with those ranges of `keys` that may overlap it.
+    """Yield each backup range together with the entries of `keys` that may overlap it.
 
-    Yield (backup range, its own keys, the nearby `keys`), with both key sets encoded like Region
-    boundaries.
+    Each item is a tuple of the backup range, the set of its own keys, and the set of those entries.
+    The keys in both sets are encoded like Region boundaries.
     """
     known = [_encoded(each, is_raw) for each in keys.ranges]
     starts = [each.start_key for each in known]
@@ -198,10 +198,10 @@ _Place = tuple[bool, bytes]
 def assign_keys_to_ranges(
     keys: KeySet, ranges: Sequence[KeyRange]
 ) -> Iterator[tuple[KeyRange, int]]:
-    """Assign each of `keys` to the first of the possibly overlapping `ranges` that contains it.
+    """Split the key set `keys` by which of the `ranges` contains each key.
 
-    Yield (key range, index in `ranges`) in key order. Keys outside all `ranges` are omitted. An
-    empty end key means infinity.
+    Yield (key range, index in `ranges`) in key order. Where `ranges` overlap, the first one is
+    used. Keys outside all `ranges` are omitted. An empty end key means infinity.
     """
     parts = iter(keys.ranges)
     part = next(parts, None)
@@ -217,8 +217,9 @@ def assign_keys_to_ranges(
 
 
 def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
-    """Split overlapping ranges into disjoint (start, end, index of first covering range), in key
-    order.
+    """Split overlapping key ranges into disjoint pieces, in key order.
+
+    Each piece has a start key, an end key, and the index of the first range that contains it.
     """
     bounds = [((False, each.start_key), _end(each)) for each in ranges]
     order = sorted(

@@ -42,7 +42,10 @@ class Scope(Struct, frozen=True):
             )
 
     def of_version(self, api_version: int) -> Scope:
-        """Return this scope for a store's API version; API V2 limits RawKV to its own key range."""
+        """Return a copy of this backup scope that is adjusted to a store's API version.
+
+        With API V2, a RawKV backup is limited to the key range reserved for RawKV data.
+        """
         start, end = self.start_key, self.end_key
         if self.is_raw and api_version == API_V2:
             start, end = clip_to_raw_keys(start, end)
@@ -87,7 +90,10 @@ class Scope(Struct, frozen=True):
 
     @property
     def compares(self) -> bool:
-        """Whether changes must be found by comparison, because the RawKV data has no timestamps."""
+        """Whether an incremental backup must compare the data with its base backup to find changes.
+
+        This is the case for RawKV data that has no timestamps.
+        """
         return self.kind == "incr" and self.has_plain_keys
 
     @property
@@ -97,5 +103,5 @@ class Scope(Struct, frozen=True):
 
     @property
     def families(self) -> tuple[str, ...]:
-        """The column families that determine which keys exist."""
+        """The column families that must be scanned to find all keys of the backup."""
         return (self.family,) if self.is_raw else ("write", "lock")

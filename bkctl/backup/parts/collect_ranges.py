@@ -29,11 +29,13 @@ from bkctl.repository.backup_dir.report import PartNote
 
 
 class Gathered(Struct, frozen=True):
-    """The combined `result` of all per-store backups, and the ranges that are still `left` to do.
+    """The combined progress of all stores in a `--part` backup.
 
-    `total` ranges must be read, of which `done` are finished; `unchanged` ranges need not be read.
-    A range's `view` is the index of the store with its selected replica. `refused` ranges must not
-    be read from any store.
+    `result` holds the files of the finished key ranges, and `left` are the ranges that are still
+    missing. Of the `total` ranges that must be read, `done` are finished. `unchanged` ranges need
+    not be read, and `refused` ranges must not be read from any store.
+
+    A range's `view` is the index of the store that has its selected replica.
     """
 
     result: RunResult
@@ -114,7 +116,9 @@ class _StoreProgress:
     def _valid_disjoint_records(
         self, records: Iterable[FinishedRange], taken: list[Span]
     ) -> list[FinishedRange]:
-        """Return the usable checkpoints that overlap neither each other nor the `taken` spans."""
+        """Return the usable checkpoints that overlap neither each other nor the key ranges in
+        `taken`.
+        """
         found: list[tuple[Span, FinishedRange | None]] = [(span, None) for span in taken]
         for record in records:
             span = finished_span(record, self._has_plain_keys)

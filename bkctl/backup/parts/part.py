@@ -139,8 +139,8 @@ def check_request(request: BackupRequest) -> None:
         raise UsageError("a backup with --part resumes automatically; remove --resume")
     if request.source.raft_log is not RaftLogMode.COMMITTED:
         raise UsageError(
-            "--raft-log cannot be used with --part, which applies the Raft log as far as the "
-            "replicas on all stores show it to be committed; remove --raft-log"
+            "--raft-log cannot be used with --part, which decides how much of the Raft log to "
+            "apply by comparing the replicas on all stores; remove --raft-log"
         )
     if request.store_id is not None:
         raise UsageError("--part always uses the store's own ID; remove --store-id")
@@ -148,8 +148,9 @@ def check_request(request: BackupRequest) -> None:
 
 
 def check_past(end_ts: int, now_ms: float) -> None:
-    """Raise UsageError if `end_ts` is in the future, so that commits before it
-    are still possible.
+    """Raise UsageError if the backup's end timestamp is in the future.
+
+    Transactions could then still commit before that timestamp, and the backup would miss them.
     """
     if physical_ms(end_ts) > now_ms:
         raise UsageError(

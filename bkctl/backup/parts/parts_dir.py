@@ -37,9 +37,10 @@ _MAX_REPORT_BYTES = 1 << 28
 
 
 class PartsFolder:
-    """Access to the state files, locks, reports and checkpoints of the stores in a `--part` backup.
+    """The directory in which the stores of a `--part` backup keep their working files.
 
-    Methods raise StorageError if the storage fails.
+    These are each store's state file, lock, report and checkpoints. Methods raise StorageError if
+    the storage fails.
     """
 
     def __init__(self, storage: Storage, name: str) -> None:
@@ -51,8 +52,9 @@ class PartsFolder:
         self._read: dict[int, tuple[bytes, PartState]] = {}
 
     def store_ids(self, *kinds: str) -> list[int]:
-        """Return the sorted IDs of the stores that have a file of one of
-        `kinds` (`state`, `lock`).
+        """Return the sorted IDs of the stores that have a state file or a lock file in this backup.
+
+        `kinds` selects which files count: `state`, `lock` or both.
         """
         folder = f"{self.name}/{PARTS_FOLDER}"
         names = [info.name.removeprefix(f"{folder}/") for info in self.storage.list(folder)]
@@ -60,7 +62,7 @@ class PartsFolder:
         return sorted({int(match[1]) for match in found if match[2] in kinds})
 
     def signature(self, store_id: int) -> object:
-        """Return a value that changes when another store's state file does.
+        """Return a value for detecting changes to the state files of all stores except `store_id`.
 
         It can miss a change, because modification times may have a resolution of one second.
         """
@@ -106,10 +108,10 @@ class PartsFolder:
     def lock(
         self, store_id: int, command: str, notify: Callable[[str], None], wait: float = 0.0
     ) -> contextlib.AbstractContextManager[RepositoryLock]:
-        """Return a context manager that keeps other runs from backing up the same store into this
-        backup.
+        """Return a context manager that holds the lock for one store's share of this backup.
 
-        It waits up to `wait` seconds if another run holds the lock.
+        The lock keeps two runs from backing up the same store at once. If another run holds it,
+        wait up to `wait` seconds.
         """
         what = f"the part of store {store_id} of backup {self.name}"
         of = Lockable(self._object(f"store-{store_id}.lock"), what)

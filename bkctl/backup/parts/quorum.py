@@ -52,8 +52,9 @@ class Quorum(Struct, frozen=True, dict=True):
         return {region_id: self._spread(choice) for region_id, choice in found.items()}
 
     def _spread(self, choice: Choice) -> Choice:
-        """Choose among identical replicas by Region ID, to spread the work
-        evenly over the stores.
+        """Choose one of a Region's identical replicas to back up.
+
+        The choice depends on the Region ID, which spreads the work evenly over the stores.
         """
         best = choice.best
         if best is None or choice.unfit or best.number not in choice.decided:
@@ -82,9 +83,10 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @cached_property
     def mark(self) -> int:
-        """A 64-bit digest of the replica state that is selected for each Region.
+        """A 64-bit digest of the Raft states of all selected Region replicas.
 
-        The inferred outcome of an unfinished transaction depends on all of these states.
+        If it changes, the outcomes that were inferred for unfinished transactions may no longer
+        hold.
         """
         digest = hashlib.sha256()
         for region_id, choice in sorted(self.choices.items()):
@@ -130,11 +132,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return [state.store_id for state in self.states].index(store_id)
 
     def decided_of(self, store_id: int) -> dict[int, int]:
-        """Return the Regions whose entire Raft log the store must now apply, because it is
-        committed.
+        """Return the Regions for which a store must now apply its entire Raft log.
 
-        The result maps each Region ID to the conf_ver of the peers that prove this. Regions whose
-        log the store has fully applied, or already knows to be committed, are omitted.
+        The other stores' replicas prove that these logs are committed. The result maps each Region
+        ID to the configuration version (conf_ver) of those replicas. A Region is omitted if the
+        store has already applied its log, or knows it to be committed.
         """
         return self._open.get(store_id, {})
 

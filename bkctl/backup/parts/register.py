@@ -41,7 +41,10 @@ writes up to a time.
 
 
 class Joined(Struct, frozen=True):
-    """A registered per-store backup, with its final scope and the replica selection so far."""
+    """The result of registering a store in a `--part` backup.
+
+    It holds the backup's final scope, and the Region replicas that are selected so far.
+    """
 
     scope: Scope
     base: Base
@@ -175,7 +178,10 @@ def is_end_ts_safely_past(end_ts: int, pinned_ms: float, *, is_live: bool) -> bo
 
 
 def _claim(folder: PartsFolder, settings: Mapping[str, object]) -> None:
-    """Reserve the backup name for all stores, or check the settings if it is already reserved."""
+    """Reserve the name of a `--part` backup for all of its stores.
+
+    If another store has already reserved it, check that this store uses the same settings.
+    """
     backup_dir = folder.backup_dir
     _refuse_sealed(folder)
     if backup_dir.read_claim() is None:
@@ -197,8 +203,8 @@ def _refuse_sealed(folder: PartsFolder) -> None:
 
 
 class _StateFiles:
-    """Access to the state files of a backup: reads those of other stores and
-    writes this store's.
+    """The state files through which this store exchanges Raft states with the backup's other
+    stores.
     """
 
     def __init__(

@@ -96,7 +96,9 @@ class Waiting:
 
     @property
     def is_long(self) -> bool:
-        """Whether the grace period for stores that are not needed for a quorum has expired."""
+        """Whether the backup has waited long enough for the stores that no Raft
+        quorum depends on.
+        """
         return self._timeout is None or self._timeout.clock() >= self._grace_until
 
     def for_change(self, records: PartStateStore, signature: object) -> bool:

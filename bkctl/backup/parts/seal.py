@@ -191,8 +191,9 @@ class _Sealing:
             self._problems.remedies[store_id] = self._rerun_command(state)
 
     def _base(self, states: list[PartState]) -> Base | None:
-        """Return the base backup; record an error and return None if another
-        would be selected now.
+        """Return the base backup on which the stores built their incremental backups.
+
+        If a different base would be selected now, record an error and return None.
         """
         settings = self._settings
         if not settings.base:
@@ -229,8 +230,8 @@ class _Sealing:
         return plan, cover
 
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
-        """Record an error for each refused or unfinished range, and a remedy for the store
-        concerned.
+        """Record an error for each key range that is not backed up, and the command that would fix
+        it.
         """
         missing = quorum.missing()
         for brange, why in gathered.refused:
@@ -285,7 +286,7 @@ class _Sealing:
         gathered: Gathered | None = None,
         base: Base = _NO_BASE,
     ) -> Report:
-        """Build the report with status `ok`; `_refused` changes it if there are errors."""
+        """Build the report of the combined backup, with the provisional status `ok`."""
         settings = self._settings
         report = Report(
             name=self._folder.name,
@@ -343,9 +344,9 @@ class _Sealing:
     def _recovery_points_of_store(
         self, state: PartState, own: KeySet
     ) -> Iterator[tuple[int, KeySet]]:
-        """Yield the recovery points that a store reported for its `own` keys, as (timestamp, keys).
+        """Yield (recovery point, keys) pairs from a store's report, limited to the keys in `own`.
 
-        Keys that the store's report omits get timestamp 0, which means that nothing is guaranteed.
+        Keys that the report omits get the recovery point 0, which means that nothing is guaranteed.
         """
         report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}

@@ -21,9 +21,10 @@ _Text = Annotated[str, Meta(max_length=1024)]
 
 
 class PartSettings(Struct, frozen=True):
-    """The shared settings of the per-store backups; `all` is the mapping as it was recorded.
+    """The settings that all stores of a `--part` backup must share.
 
-    Keys are raw user keys. `family` is the column family of a RawKV backup, and is otherwise empty.
+    `all` is the complete mapping of settings as it was recorded. Keys are raw user keys. `family`
+    is the column family of a RawKV backup, and is otherwise empty.
     """
 
     cluster_id: Count
@@ -40,7 +41,9 @@ class PartSettings(Struct, frozen=True):
 
     @property
     def digest(self) -> str:
-        """The digest that identifies these settings in each store's state."""
+        """A digest of these settings, which each store records in its state file to show that it
+        uses them.
+        """
         return settings_digest(self.all)
 
     @property

@@ -45,10 +45,12 @@ AsOf = tuple[int, ...]
 
 
 class PartState(Struct, frozen=True):
-    """A store's identity and replica statuses, as recorded by its per-store backup.
+    """The Raft state of a store's Region replicas, which a `--part` backup records for other
+    stores.
 
-    `pinned_ms` is the snapshot time in Unix milliseconds, by the clock of `host`. `decided` maps
-    Region ID to the conf_ver under which the Region's entire Raft log is known to be committed.
+    `pinned_ms` is the time of the store snapshot in Unix milliseconds, by the clock of `host`.
+    `decided` lists the Regions whose entire Raft log is known to be committed. It maps each Region
+    ID to the configuration version (conf_ver) for which this holds.
     """
 
     ident: StoreIdent
@@ -90,10 +92,10 @@ class PartState(Struct, frozen=True):
                 yield region_state_key(replica_status.region_id), record
 
     def as_of(self, region_id: int) -> AsOf:
-        """Return a tuple that identifies the state of a Region's replica, or () if there is no
-        replica.
+        """Return a tuple that identifies the Raft state of this store's replica of a Region.
 
-        The last term and index identify the entire Raft log.
+        It includes the last term and index, which identify the entire Raft log. The tuple is empty
+        if the store has no such replica.
         """
         replica_status = self.by_region.get(region_id)
         if replica_status is None:
@@ -161,7 +163,9 @@ def read_digest(stored: StoredObject, where: str) -> bytes:
     truncated.
     """
     if stored.size < _DIGEST_SIZE:
-        raise CorruptionError(f"{where}: the state file is truncated")
+        raise CorruptionError(
+            f"{where}: the store's state file for this --part backup is truncated"
+        )
     return stored.part(0, _DIGEST_SIZE).take(_DIGEST_SIZE)
 
 
@@ -231,9 +235,10 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
 
 
 def _shaped(entry: Any) -> Any:
-    """Return a Region's entry of a state file with its voters, peers and merge target parsed.
+    """Parse the voters, peers and merge target in a Region's JSON entry of a state file.
 
-    The file stores these lists of numbers as strings, which are faster to read.
+    Return the entry with these fields as lists of numbers. The file stores them as strings, which
+    are faster to read.
     """
     if not isinstance(entry, dict):
         return entry

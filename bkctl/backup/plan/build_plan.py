@@ -38,7 +38,11 @@ if TYPE_CHECKING:
 
 
 class Regions(Struct, frozen=True):
-    """The Regions of a plan, from a Region map or from replica selection among the stores."""
+    """The Regions from which a backup is planned.
+
+    They come either from a Region map, or from selecting a replica of each Region among several
+    stores.
+    """
 
     region_map: RegionMap
     skipped: tuple[Skipped, ...]
@@ -151,10 +155,10 @@ def may_have_schemas_in(stores: Stores) -> bool:
 
 
 def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[CoveredKeys]) -> bool:
-    """Return whether to write table schemas for br, which needs a full backup of all TiDB meta
-    keys.
+    """Return whether the backup will include table schemas for br.
 
-    Raise UsageError if `--schemas` was specified but is not possible.
+    This requires a full backup of all TiDB meta keys. Raise UsageError if `--schemas` was specified
+    but this is not possible.
     """
     from bkctl.backup.finalize.br_schemas import is_for_tables
 
@@ -165,9 +169,9 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
     if request.storage.is_archive:
         if request.schemas:
             raise UsageError(
-                "cannot use --schemas with an archive storage-class: the schemas are read back "
-                "from the backup's files, which this class does not allow immediately; remove "
-                "--schemas or the storage-class"
+                "cannot use --schemas with an archive storage-class: bkctl must read the table "
+                "schemas back from the backup's files, and archived files cannot be read "
+                "immediately; remove --schemas or the storage-class"
             )
         return False
     files = (file for read in reads for file in read.files)
@@ -176,7 +180,7 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
     if request.schemas and not found:
         raise UsageError(
             "cannot use --schemas: it requires a full backup that contains TiDB's meta keys (all "
-            "keys from m to n), and this backup does not; remove --schemas"
+            "keys with the prefix 'm'), and this backup does not; remove --schemas"
         )
     return found
 
@@ -184,8 +188,9 @@ def find_schemas(job: Job, reads: Iterable[StoreReads], covered: Iterable[Covere
 def plan_store_reads(
     plan: Plan, job: Job, find: FindChanges = find_changes_here
 ) -> tuple[Plan, tuple[StoreReads, ...]]:
-    """Return the plan without its unchanged ranges, and the snapshot and files
-    to read per store.
+    """Decide which SST files a backup must read from each store.
+
+    Return the plan without its unchanged key ranges, and each store's snapshot and files.
     """
     scope, stores = job.scope, job.stores
     families = (scope.family,) if scope.is_raw else ("write", "default")

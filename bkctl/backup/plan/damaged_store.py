@@ -126,9 +126,9 @@ def _find_values(
     lost: Sequence[LostKeys],
     is_cancelled: Callable[[], bool],
 ) -> Iterator[UncoveredKeys]:
-    """Yield the keys whose values are lost from the default CF or from its blob files.
+    """Yield the keys whose values are unreadable because of corrupt default CF files or blob files.
 
-    If the store has blob files, all of them are read.
+    If the store has Titan blob files, all of them are read.
     """
     from bkctl.mvcc.check.lost_values import LostValues
 
@@ -178,7 +178,8 @@ def _why(key: bytes, lost: Iterable[LostKeys]) -> str:
 
 
 def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
-    """Return a backup setting that holds a digest of the keys lost to corruption.
+    """Return a digest of the keys lost to corruption, as an entry for the backup's recorded
+    settings.
 
     A resumed run must have the same settings, so it is rejected if other keys are lost by then.
     """
@@ -199,12 +200,11 @@ def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
 def retry_without_corrupt_keys(
     result: RunResult, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
 ) -> RunResult:
-    """Retry the ranges that failed on corruption without the failing keys; return the merged
-    result.
+    """Retry the key ranges that failed on corruption, leaving out the keys that caused the
+    failures.
 
-    The omitted keys are added to the result's `lost`. With `with_locked`, keys whose transaction
-    locks cannot be resolved are omitted too. Each round reads less than the previous one, so there
-    is no pause between rounds.
+    Return `result` merged with the results of the retries. The omitted keys are added to its
+    `lost`. With `with_locked`, keys whose transaction locks cannot be resolved are omitted too.
     """
     kinds = {CorruptionError.kind, *([LOCKED] if with_locked else [])}
     for round_number in range(_ROUNDS + 1):
@@ -228,7 +228,10 @@ def retry_without_corrupt_keys(
 
 
 def _around(failure: RangeFailure) -> Iterator[BackupRange]:
-    """Yield the ranges before and after the key that caused a failure; nothing if it is unknown."""
+    """Yield the parts of a failed key range before and after the key that caused the failure.
+
+    Yield nothing if that key is unknown.
+    """
     if failure.raw_key is None:
         return
     brange = failure.backup_range

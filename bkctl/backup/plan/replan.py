@@ -126,7 +126,7 @@ def _wait(wanted: PlanInput) -> None:
 def _by_own_records(
     found: CheckedPlan, stores: Stores, wanted: PlanInput
 ) -> tuple[CheckedPlan, tuple[str, ...]]:
-    """Rebuild a backup plan from the store's own Region metadata where the Region map is outdated.
+    """Correct a backup plan with the store's own Region metadata, where the Region map is outdated.
 
     Only Regions for which that is provably safe are replaced. Return the plan and notes for the
     user.

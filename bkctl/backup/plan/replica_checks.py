@@ -17,8 +17,10 @@ from bkctl.repository.backup_dir.report_replica import ReplicaNote
 
 
 def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:
-    """Return, in key order, the ranges of Regions whose Raft log could not be applied as TiKV
-    would.
+    """Return the planned key ranges that are unsafe to read because of a problem with the Raft log.
+
+    These belong to Regions whose Raft log bkctl could not apply the way TiKV would. The result is
+    in key order.
     """
     troubled = [replica_status for replica_status in replica_statuses if replica_status.trouble]
     return [

@@ -66,8 +66,8 @@ def open_store_schemas(
     if stores.ident.api_version != API_V1 or refused or uncovered:
         reason = refused[0].message if refused else uncovered[0].reason if uncovered else "API V2"
         raise SourceError(
-            f"{stores.path}: cannot resolve table names, because TiDB's schemas (keys m to n) "
-            f"cannot be read here: {reason}"
+            f"{stores.path}: cannot resolve table names, because TiDB's schemas (the keys with "
+            f"the prefix 'm') cannot be read from this store: {reason}"
         )
     cipher = _cipher(stores)
     with PrivateFolder(_FOLDER, work_dir) as folder:

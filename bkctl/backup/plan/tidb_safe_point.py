@@ -54,10 +54,10 @@ def stored_safe_point(stores: Stores) -> int | None:
 
 
 def fallback_safe_point(request: BackupRequest, scope: Scope, stores: Stores) -> int | None:
-    """Read the GC safe point from TiDB's data in the stores, unless the request has another source.
+    """Return the GC safe point that TiDB recorded in the stores, if the backup has no other.
 
-    Return None for a RawKV backup, if the request specifies a safe point or sets one in PD, or if
-    the stores record none.
+    Return None if the request specifies a GC safe point or sets one in PD. Also return None for a
+    RawKV backup, or if the stores record no safe point.
     """
     if scope.is_raw or request.gc_safe_point or request.gc_hold:
         return None

@@ -16,7 +16,9 @@ _CHUNK = 1 << 20
 
 
 class DecryptedBackupFile:
-    """A context manager that makes the decrypted in-memory file available at `path`."""
+    """A context manager that decrypts a staged backup file into memory, and
+    exposes it at `path`.
+    """
 
     def __init__(self, staged: FinishedSst, staging_cipher: Cipher) -> None:
         """Decrypt the file `staged`; raise StorageError if it cannot be read."""

@@ -108,8 +108,9 @@ class RangeFiles:
         self._last_key = entries.keys[len(entries) - 1]
 
     def _cut_full(self, first_key: bytes) -> None:
-        """Save the full SST files, and start new ones at the user key within the data key
-        `first_key`.
+        """Save the SST files that have reached the size limit, and start new ones.
+
+        The new files start at the user key of the data key `first_key`.
         """
         cut_key = decode_data_key(first_key[:-TS_SIZE])
         self._save(self._end_of_part(cut_key))
@@ -126,10 +127,10 @@ class RangeFiles:
         self._part = part
 
     def _end_of_part(self, bound: bytes) -> bytes:
-        """Return the current file's end key: the end of its table or index, or `bound` if that is
-        smaller.
+        """Return the end key for the current SST file, which holds a single table or index.
 
-        An empty `bound` means no limit.
+        This is the end of that table or index, or `bound` if that is smaller. An empty `bound`
+        means no limit.
         """
         if self._part is None:
             return bound

@@ -33,8 +33,9 @@ def _sorted(ranges: Iterable[BackupRange]) -> list[_Route]:
 
 
 class Routes:
-    """A lookup table that finds, for a raw user key, the store with its
-    Region's selected replica.
+    """A lookup table from a raw user key to the store in which to read that key.
+
+    This is the store that has the selected replica of the key's Region.
     """
 
     def __init__(self, routes: Iterable[_Route]) -> None:

@@ -50,8 +50,9 @@ Emit = Callable[[Any], None]
 
 
 class _Opened:
-    """The open store snapshots and storage of the current task; a process runs
-    one task at a time.
+    """The store snapshots and the backup storage that a worker process keeps open between jobs.
+
+    They belong to one backup task at a time.
     """
 
     def __init__(self) -> None:
@@ -175,7 +176,7 @@ def _record(
 
 
 class _Saves:
-    """A pipe that wakes the worker when files are saved, while it also waits for its parent."""
+    """A pipe through which upload threads wake the worker process when backup files are saved."""
 
     def __init__(self) -> None:
         self._pipe: tuple[int, int] | None = None
@@ -365,7 +366,7 @@ def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
 
 
 def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:
-    """Scan the job's ranges in turn; each results in one RangeDone or RangeFailed event.
+    """Scan the key ranges of a backup job in turn, and start saving their files.
 
     An error in one range does not stop the others, but cancellation does. Return the JobRun, which
     reports the ranges whose files are still being saved.

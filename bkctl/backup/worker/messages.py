@@ -130,7 +130,10 @@ class BackupTask(Struct, frozen=True):
 
     @property
     def content_key(self) -> bytes:
-        """The key for content digests, which are stored unencrypted next to encrypted files."""
+        """The secret key with which content digests are computed; empty for an unencrypted backup.
+
+        It is needed because the digests are stored unencrypted next to the encrypted files.
+        """
         return b"" if self.cipher is None else self.cipher.content_key
 
     @property
@@ -147,10 +150,10 @@ class BackupTask(Struct, frozen=True):
         return self.compression.reused_codec
 
     def begin_range(self, number: int, brange: BackupRange, saver: Saver) -> RangeOutput | None:
-        """Return a writer that stores a transactional key range in another format than backup SST
-        files.
+        """Return a writer for a custom output format, or None to write ordinary backup SST files.
 
-        This default returns None, which selects backup SST files. Subclasses override it.
+        The writer receives the transactional data of one key range. This implementation returns
+        None, and subclasses override it.
         """
         return None
 
@@ -162,9 +165,9 @@ class BackupTask(Struct, frozen=True):
         saver: Saver,
         advance: Callable[[int, int], None],
     ) -> list[PendingFile] | None:
-        """Write a RawKV key range in another format than backup SST files, and return the files.
+        """Let a subclass write a RawKV key range in a custom output format, and return the files.
 
-        This default returns None, which selects backup SST files. Subclasses override it.
+        This implementation returns None, which means that ordinary backup SST files are written.
         """
         return None
 
@@ -184,9 +187,9 @@ class BackupTask(Struct, frozen=True):
 
 
 class RangeJob(Struct, frozen=True):
-    """A batch of ranges for one worker, each with its number in the run.
+    """A batch of key ranges for one worker to back up, each with its index in the entire run.
 
-    `decided` are the locks in these ranges that were resolved in advance, or None.
+    `decided` are the transaction locks in these ranges that were resolved in advance, or None.
     """
 
     task: BackupTask
@@ -236,8 +239,9 @@ class RangeFailed(Struct, frozen=True):
 
 
 class RangesEnded(Struct, frozen=True):
-    """The results of ranges that were saved together, and the newest commit
-    timestamp seen so far.
+    """A worker's report of the results of several key ranges whose files were saved together.
+
+    It also carries the newest commit timestamp that the worker has seen.
     """
 
     ends: tuple[RangeDone | RangeFailed, ...]

@@ -25,7 +25,9 @@ from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 
 class FamilyFile:
-    """A writer's SST file for one column family, created when the first record is written."""
+    """A backup SST file for one column family, which is created when its first
+    record is written.
+    """
 
     def __init__(
         self,
@@ -56,7 +58,7 @@ class FamilyFile:
         self.content: ContentHash | None = None
 
     def write(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append records; the caller must update `accounting`."""
+        """Append key-value pairs to the SST file, without updating the totals in `accounting`."""
         if self._sst is None:
             task = self._task
             self._sst = SstWriter(

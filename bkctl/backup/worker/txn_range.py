@@ -42,11 +42,12 @@ raises to cancel.
 
 
 class BaseChain:
-    """A worker's access to the earlier backups with which an incremental backup compares key
-    ranges.
+    """The earlier backups with which a worker compares key ranges during an incremental backup.
 
     The backups are opened on first use. A range is first compared by the digest of its keys, and is
-    read a second time if the digest differs. `credit` rises when a digest matches and falls when it
+    read a second time if the digest differs.
+
+    `credit` tracks whether digests are worth trying: it rises when one matches and falls when one
     does not. While it is negative, digests are not tried.
     """
 
@@ -70,10 +71,10 @@ class BaseChain:
 
 
 class Ranges:
-    """A scanner that backs up the key ranges of one job in order, sharing scans between adjacent
-    ones.
+    """A scanner that backs up the transactional key ranges of one job, in order.
 
-    Methods identify a range by its index in the job, `place`.
+    Adjacent ranges are read in a single scan. Methods identify a range by its index in the job,
+    `place`.
     """
 
     def __init__(
@@ -232,8 +233,9 @@ class Ranges:
             self.newest_ts = max(self.newest_ts, scanner.newest_ts)
 
     def _begin(self, place: int, database: Database) -> None:
-        """Start a shared scan of the adjacent ranges from `place` up to the
-        first one with a lock.
+        """Start one scan for the key range at index `place` and the adjacent ranges that follow it.
+
+        The scan ends before the first range that has a transaction lock.
         """
         ranges, stop = self._ranges, place + 1
         # A compared range needs its own scan, because it has its own digest.

@@ -41,7 +41,9 @@ _T = TypeVar("_T")
 
 
 class Saved(Struct, frozen=True):
-    """Saved files, and the total seconds spent finishing and storing them."""
+    """The backup files that were saved to the storage, and the seconds spent finishing and saving
+    them.
+    """
 
     files: tuple[BackupFile, ...]
     seconds: float
@@ -111,10 +113,13 @@ class Saver:
     def save(
         self, sst: UnfinishedFile, describe: Callable[[FinishedSst], BackupFile]
     ) -> PendingFile:
-        """Take ownership of a file, finish and save it, and return a future for the result.
+        """Finish a backup file, start saving it to the storage, and return a future for the result.
 
-        A small file is finished here, which can raise, and is saved by `finish_ranges`. The future
-        raises StorageError if saving fails. The local file is removed in either case.
+        The future raises StorageError if saving fails. The local file is removed whether or not
+        saving succeeds.
+
+        A small file is finished during this call, which can therefore raise. It is saved later, by
+        `finish_ranges`.
         """
         if self._staging_cipher is None and sst.plain_bytes < SMALL_BYTES:
             return self._keep(sst, describe)
@@ -231,7 +236,10 @@ class Saver:
 
 
 def _outcome(files: Sequence[PendingFile]) -> Outcome:
-    """Wait for all files of a range, and return them combined, or the first error."""
+    """Wait until all files of a key range are saved, and return them as one result.
+
+    If saving a file failed, return the first error instead.
+    """
     try:
         each = [file.result() for file in files]
     except (BkctlError, OSError, MemoryError) as e:
