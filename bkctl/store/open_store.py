@@ -60,9 +60,9 @@ class Replayer:
         """
 
     def pinned(self, view: StoreSnapshot) -> None:
-        """React to the creation of the store snapshot; the base class does nothing.
+        """Do nothing; this hook is called right after the store snapshot has been created.
 
-        A subclass takes its own snapshot of the Raft log here.
+        A subclass overrides it to take a snapshot of the Raft log.
         """
 
     def has_work(self, view: StoreSnapshot) -> bool:
@@ -133,10 +133,10 @@ class Source:
         is_cancelled: Callable[[], bool] = lambda: False,
         replayer: Replayer | None = None,
     ) -> None:
-        """Snapshot the store, replay its logs with `replayer`, and read its identity.
+        """Open a store: take a snapshot, replay its logs, and read its cluster and store IDs.
 
-        Raise SourceError if the store cannot be read, CorruptionError if it is corrupt,
-        StorageError if there is no space for the snapshot, and CancelledError once `is_cancelled`
+        Raise SourceError if the store cannot be read, CorruptionError if it is corrupt, and
+        StorageError if there is no space for the snapshot. Raise CancelledError once `is_cancelled`
         returns true.
         """
         layout = self._layout = locate(
@@ -216,7 +216,7 @@ class Source:
         self.close()
 
     def rest(self) -> None:
-        """Stop the inspection subprocess to free its memory; a later query restarts it."""
+        """Stop the subprocess that queries the store, to free its memory until the next query."""
         self._inspector.rest()
 
     def close(self) -> None:
@@ -239,16 +239,17 @@ class Source:
         return self._view.state.live_files
 
     def without(self, files: Iterable[LiveFile]) -> Path:
-        """Return a directory with the snapshot minus `files`, which `Database` can open.
+        """Create a variant of the store snapshot that omits the SST `files`; return its directory.
 
-        Raise StorageError if the directory cannot be written.
+        `Database` can open that directory. Raise StorageError if it cannot be written.
         """
         return self._view.narrow(files)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        """Write a file for workers that lasts as long as the snapshot, and return its path.
+        """Write a temporary file for worker processes to read, and return its path.
 
-        The file is in memory if the store is encrypted. Raise StorageError if there is no space.
+        The file is deleted with the store snapshot. It is kept in memory if the store is encrypted.
+        Raise StorageError if there is no space.
         """
         return self._view.add_file(name, content)
 

@@ -43,7 +43,10 @@ _EMPTY_FILTER = 5
 
 
 class LostBlock(Struct, frozen=True):
-    """An unreadable data block with user keys in `[lower, upper]`; `what` is the error message."""
+    """An SST data block that cannot be read.
+
+    Its user keys are in the range `[lower, upper]`, and `what` is the error message.
+    """
 
     handle: BlockHandle
     lower: bytes
@@ -141,7 +144,7 @@ class Patch:
         yield from self._bytes(at, self._reader.size)
 
     def _open_filter(self, handle: BlockHandle) -> bytes:
-        """Return a filter block that matches every key, with its trailer."""
+        """Build a replacement for a corrupt SST filter block; the new filter matches every key."""
         if handle.size <= _EMPTY_FILTER:
             raise CorruptionError(
                 f"{self._name}: the filter block at offset {handle.offset} is corrupt and too "

@@ -77,7 +77,10 @@ def validate_sst(
 
 
 def check_ends(reader: SstSource, name: str) -> None:
-    """Validate the parts of an SST file that ingestion reads: metadata, first and last block."""
+    """Validate an SST file's metadata and its first and last data blocks.
+
+    These are the parts that RocksDB reads when it ingests the file.
+    """
     SstCheck(SstReader(reader, name), FirstDamage(name)).check_ends()
 
 
@@ -110,9 +113,9 @@ def _place(handle: BlockHandle, what: str) -> _Place:
 
 
 def _order(entry: IndexEntry) -> _Order:
-    """Return a sort key for the separator of an index entry, comparable with record keys.
+    """Return a sort key with which an SST index entry can be compared with record keys.
 
-    A separator without a sequence number sorts after all records of the same user key.
+    An index key without a sequence number sorts after all records of the same user key.
     """
     return entry.separator, _MAX_TRAILER if entry.trailer is None else _MAX_TRAILER - entry.trailer
 

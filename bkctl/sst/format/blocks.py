@@ -47,7 +47,10 @@ _MAX_HASH_INDEXED = 1 << 16
 
 
 def entries_end(block: bytes) -> int:
-    """Validate a block's restart array and return the offset at which its entries end."""
+    """Return the offset at which the entries of an SST block end.
+
+    The list of restart points that follows the entries is validated too.
+    """
     size = len(block)
     if size < 8:
         raise CorruptionError(
@@ -127,11 +130,11 @@ def meta_entries(block: bytes) -> Iterator[tuple[bytes, int, int]]:
 def data_entries(
     block: bytes, trailers: list[int] | None = None
 ) -> tuple[list[bytes], list[bytes]]:
-    """Return the user keys and values of a data block, in order.
+    """Decode an SST data block and return its user keys and its values, in order.
 
-    If `trailers` is given, accept all record types and append each `sequence number << 8 | kind` to
-    it. Otherwise raise CorruptionError for any record that is not a value. Invalid lengths and too
-    many records always raise CorruptionError.
+    By default, a record that is not a value (such as a deletion) raises CorruptionError. If the
+    list `trailers` is given, all record types are accepted, and each record's `sequence number << 8
+    | kind` is appended to it. Invalid lengths and too many records always raise CorruptionError.
     """
     end = entries_end(block)
     # This is the hot loop: names are local, the common header (three one-byte numbers, or a longer
@@ -183,7 +186,11 @@ def data_entries(
 
 
 def _entry_header(block: bytes, pos: int) -> tuple[int, int, int, int]:
-    """Parse an entry header and return (shared, unshared, value length, next position)."""
+    """Parse the header of the SST block entry at `pos`.
+
+    Return the number of key bytes shared with the previous key, the number of remaining key bytes,
+    the value's length, and the position after the header.
+    """
     usual = block[pos : pos + 3]
     if len(usual) == 3 and max(usual) < 0x80:
         return usual[0], usual[1], usual[2], pos + 3

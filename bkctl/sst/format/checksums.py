@@ -25,7 +25,7 @@ _U32 = 0xFFFFFFFF
 
 
 class ChecksumType(IntEnum):
-    """The footer's checksum type byte."""
+    """The checksum algorithm of an SST file's blocks, as recorded in the file's footer."""
 
     NONE = 0
     CRC32C = 1

@@ -133,13 +133,13 @@ class Decompressor:
     def bodies(
         self, stored: Iterable[StoredBlock], plain_bytes: int, limit: int
     ) -> tuple[list[Body], list[int]]:
-        """Prepare stored SST blocks for decompression by `put`.
+        """Extract the compressed data and the uncompressed size of each SST block, as two lists.
 
-        Return each block's compressed stream and its uncompressed size, as two lists. Stop once the
-        sizes total `plain_bytes`. `limit` is the maximum size of one block.
+        The caller decompresses the data with `put`. Extraction stops once the sizes total
+        `plain_bytes`. `limit` is the maximum size of one block.
 
-        Nearly all blocks use lz4 or zstd and have 128 bytes to 2 MiB. Other blocks are decompressed
-        immediately, and only they can raise CorruptionError here.
+        Blocks with an unusual codec or size are decompressed immediately, and only they can raise
+        CorruptionError here.
         """
         sizes: list[int] = []
         bodies: list[Body] = []
@@ -164,9 +164,10 @@ class Decompressor:
         return bodies, sizes
 
     def put(self, codec: int, body: bytes | memoryview, place: memoryview) -> bool:
-        """Decompress a stream into `place`, which it must fill exactly; return whether it did.
+        """Decompress a block's data into the buffer `place`, and return whether that succeeded.
 
-        On failure, call `decompress` for the definitive result or error.
+        The output must fill the buffer exactly. On failure, call `decompress` to get the result or
+        the error.
         """
         size = len(place)
         try:
@@ -234,9 +235,9 @@ class Decompressor:
 
 
 def _checked_output(plain: bytes, bound: int, ended: bool) -> bytes:
-    """Check the output `plain` of a decompressor and return it.
+    """Return the decompressed data `plain` after checking that it is complete and not too large.
 
-    Raise CorruptionError if it is longer than `bound` bytes or the stream has not `ended` cleanly.
+    Raise CorruptionError if it exceeds `bound` bytes or if `ended` is false.
     """
     if len(plain) > bound:
         raise CorruptionError(

@@ -24,9 +24,10 @@ _OTHER = 0.1
 
 
 def compressor(codec: str, level: int | None) -> tuple[int, Compress]:
-    """Return the compression type and a function that compresses a block, without size prefix.
+    """Return RocksDB's compression type for `codec` and a function that compresses an SST block.
 
-    `codec` is `zstd`, `lz4`, `snappy` or `none`. A `level` of None selects the fastest level.
+    `codec` is `zstd`, `lz4`, `snappy` or `none`. A `level` of None selects the fastest level. The
+    function does not prepend the uncompressed size.
     """
     if codec == "zstd":
         return ZSTD, FastZstd() if level is None else zstandard.ZstdCompressor(level=level).compress

@@ -11,7 +11,10 @@ from bkctl.errors import CorruptionError
 
 
 class Damage(Struct, frozen=True):
-    """One instance of corruption in a file; `offset` is that of the affected block or footer."""
+    """One problem found in a corrupt file.
+
+    `offset` is the position of the affected block or footer.
+    """
 
     file: str
     offset: int
@@ -73,7 +76,9 @@ class DamageList:
         return bool(self._found)
 
     def all(self) -> list[Damage]:
-        """Return the recorded corruption, plus a final note if `LIMIT` was exceeded."""
+        """Return the problems found in the file, plus a final note if there
+        were too many to list.
+        """
         found = list(self._found)
         if self._more:
             found.append(
@@ -87,7 +92,7 @@ class DamageList:
 
 
 class FirstDamage(DamageList):
-    """A DamageList that raises the first corruption as a CorruptionError with its location."""
+    """A DamageList that raises CorruptionError at the first problem instead of collecting it."""
 
     def add(self, offset: int, what: str) -> None:
         raise CorruptionError(str(Damage(self._file, offset, what))) from None

@@ -140,7 +140,8 @@ def parse_footer(tail: bytes, file_size: int) -> Footer:
         checksum_type = ChecksumType(raw[0])
     except ValueError:
         raise CorruptionError(
-            f"unknown checksum type {raw[0]} in the footer of the SST file"
+            "the SST file is corrupt or unsupported: its footer has the unknown checksum type "
+            f"{raw[0]}"
         ) from None
     offset = file_size - FOOTER_SIZE
     if version >= _CONTEXT_FORMAT:

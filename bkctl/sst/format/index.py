@@ -49,10 +49,10 @@ class IndexShape(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """The index entry of one block; `separator` is a user key that no key in the block exceeds.
+    """The entry in an SST file's index that locates one block.
 
-    `first_key` is also a user key. `trailer` is `sequence number << 8 | kind` if the separator is
-    stored as an internal key.
+    `separator` is a user key that no key in the block exceeds. `first_key` is also a user key.
+    `trailer` is the separator's `sequence number << 8 | kind`, if the index stores that.
     """
 
     separator: bytes

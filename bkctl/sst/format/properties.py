@@ -99,7 +99,10 @@ def parse_properties(block: bytes) -> TableProperties:
 
 
 def without_global_seqno(block: bytes) -> bytes:
-    """Return the properties block with the global sequence number reset to its original 0."""
+    """Return an SST properties block with its global sequence number reset to 0.
+
+    This undoes the change that RocksDB may make when it ingests the file.
+    """
     for name, start, end in meta_entries(block):
         if name == GLOBAL_SEQNO.encode():
             return block[:start] + bytes(end - start) + block[end:]

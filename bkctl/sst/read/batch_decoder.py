@@ -26,9 +26,10 @@ _CACHE_LINE = 64
 
 
 class Columns(Struct):
-    """A batch of records as arrays; `trailers` are `sequence number << 8 | kind`.
+    """A batch of records decoded from SST files, stored as parallel arrays.
 
-    `is_distinct` is true if the keys are known to be strictly ascending.
+    `trailers` holds each record's `sequence number << 8 | kind`. `is_distinct` is true if the keys
+    are known to be strictly ascending.
     """
 
     keys: ByteStrings
@@ -49,7 +50,9 @@ class Columns(Struct):
         )
 
     def compact(self) -> Columns:
-        """Return a copy that does not keep the buffers of other records alive."""
+        """Return a compact copy of the batch, so that the larger buffers it
+        refers to can be freed.
+        """
         keys, values = self.keys.compact(), self.values.compact()
         return Columns(keys, self.trailers.copy(), values, self.is_distinct)
 
@@ -150,7 +153,10 @@ def index_columns(block: bytes, *, delta_values: bool) -> tuple[ByteStrings, I64
 
 
 def user_keys(internal_keys: ByteStrings) -> ByteStrings:
-    """Strip the trailers from internal keys; raise CorruptionError if a key is too short."""
+    """Convert RocksDB internal keys to user keys by removing the sequence number and type.
+
+    Raise CorruptionError if a key is too short.
+    """
     if (internal_keys.lengths < TRAILER_SIZE).any():
         raise CorruptionError(
             "the file is corrupt: a key in the SST file is too short for its sequence number"

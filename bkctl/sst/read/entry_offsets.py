@@ -33,11 +33,13 @@ Numbers = npt.NDArray[np.signedinteger[Any]]
 
 
 class Entries(Struct):
-    """The decoded entry headers of many SST data blocks, stored as matrices.
+    """The positions and lengths of the keys and values in many SST data blocks.
 
-    Each column is one restart interval, and row `i` holds the `i`-th entry of every interval. A key
-    takes its first `shared` bytes from the previous key. `keys` is the buffer offset at which the
-    key would start if it were stored in full. The value follows the key.
+    The fields are matrices. Each column is one restart interval, which is a group of entries that
+    starts with a complete key. Row `i` holds the `i`-th entry of every interval.
+
+    Each key takes its first `shared` bytes from the previous key. `keys` is the buffer offset at
+    which the key would start if it were stored in full. The value follows the key.
     """
 
     is_there: Mask
@@ -48,7 +50,7 @@ class Entries(Struct):
     value_lengths: Numbers
 
     def cells(self) -> I64:
-        """Return the flat matrix indexes of all entries, in record order."""
+        """Return each entry's index in the flattened matrices, in the order of the records."""
         steps, runs = self.is_there.shape
         by_runs = np.arange(steps * runs).reshape(steps, runs).T.ravel()
         cells: I64 = by_runs[self.is_there.T.ravel()]
@@ -176,7 +178,8 @@ def _any_entries(data: U8, starts: I64, stops: I64) -> Entries:
         if (len(steps) + 1) * len(starts) > _most_cells(data):
             raise CorruptionError(
                 "the SST file is corrupt or has an unusual block layout: the restart intervals "
-                "of its data blocks differ too much in length to decode them together"
+                "(groups of keys) of its data blocks differ too much in length for bkctl's fast "
+                "reader"
             )
         shared, tails = varints(data, position)
         unshared, tails = varints(data, tails)

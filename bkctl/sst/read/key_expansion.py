@@ -39,10 +39,10 @@ class Suffixes(Struct, frozen=True):
     last: int
 
     def choose(self, data: U8, entries: Entries) -> Mask | None:
-        """Return a mask of the block entries whose keys match this filter.
+        """Return a mask of the SST block entries whose key has a matching MVCC timestamp.
 
-        Return None if the keys cannot be filtered before they are expanded, or if so many match
-        that filtering would not save time.
+        Return None if the timestamps cannot be read from the prefix-compressed keys, or if so many
+        match that filtering would not save time.
         """
         suffixes = read_suffixes(data, entries)
         if suffixes is None:
@@ -54,9 +54,10 @@ class Suffixes(Struct, frozen=True):
 
 
 def read_suffixes(data: U8, entries: Entries) -> U64 | None:
-    """Return the last 8 bytes of each user key as a number, without expanding the keys.
+    """Return the last 8 bytes (the MVCC timestamp) of each key in SST blocks, as numbers.
 
-    Return None if a key is shorter than that, or shares suffix bytes with a key of another length.
+    The prefix-compressed keys are not rebuilt. Return None if a key is too short, or if its last 8
+    bytes cannot be determined this way.
     """
     lengths, is_there = entries.key_lengths, entries.is_there
     at = (lengths - (TRAILER_SIZE + SUFFIX_SIZE)) * is_there
@@ -144,7 +145,10 @@ def _unfold(keys: U8, shared: Numbers, firsts: Sequence[int], sizes: Sequence[in
 
 
 def _needed(shared: Numbers, chosen: Mask) -> Mask:
-    """Return a mask of the chosen entries and the earlier entries that supply their prefixes."""
+    """Return a mask of the block entries that are needed to rebuild the `chosen` keys.
+
+    Keys are prefix-compressed, so this includes the earlier entries that supply their prefixes.
+    """
     needed = np.empty_like(chosen)
     wanted = np.zeros_like(shared[0])
     for step in range(len(chosen) - 1, -1, -1):

@@ -62,10 +62,10 @@ class SstReader:
     """
 
     def __init__(self, reader: SstSource, name: str, *, ingested: bool = False) -> None:
-        """Read and validate the footer; raise CorruptionError if this is not a valid SST file.
+        """Open an SST file by reading its footer; raise CorruptionError if the file is invalid.
 
-        `ingested` accepts a global sequence number written into the file during ingestion, which
-        the checksum does not cover.
+        Set `ingested` for a file that RocksDB may have ingested. Ingestion can change the file's
+        global sequence number without updating the checksum, and that mismatch is then accepted.
         """
         self.name = name
         self._ingested = ingested
@@ -96,7 +96,7 @@ class SstReader:
 
     @property
     def index_handle(self) -> BlockHandle:
-        """The handle of the index block, or of the top level of a two-level index."""
+        """The location of the SST file's index block, or of the top level of a two-level index."""
         return self.footer.index or self._required(INDEX)
 
     def index_partitions(self, shape: IndexShape) -> Iterator[BlockHandle]:
@@ -340,7 +340,10 @@ class SstReader:
 
     @cached_property
     def _common_codec(self) -> str:
-        """The data blocks' codec name, or "" if other files cannot reuse the compressed blocks."""
+        """The name of the codec that compresses the data blocks.
+
+        It is empty if the compressed blocks cannot be copied into another SST file.
+        """
         if self.footer.format_version < _SIZED_FORMAT or DICTIONARY in self.meta_blocks:
             return ""
         return self.properties.compression_name

@@ -37,11 +37,13 @@ Whole = tuple[int, int, bytes, StoredBlock]
 
 
 def find_reusable_blocks(pieces: Sequence[BlockRows], codec: str) -> tuple[list[Whole], int]:
-    """Find the source blocks, compressed with `codec`, whose records are all in the given batches.
+    """Find the compressed blocks of source SST files that can be copied into a new file unchanged.
 
-    Return those blocks and a record position. The position is where a block starts whose remaining
-    records may arrive in the next batch. If there is no such block, it is the total number of
-    records.
+    A block qualifies if it uses `codec` and all its records are in the record batches `pieces`.
+
+    Return the blocks and a record index. The records from that index on belong to an incomplete
+    block, which the next batch may complete. The index is the total number of records if there is
+    no such block.
     """
     found: list[Whole] = []
     start, incomplete = 0, None

@@ -55,9 +55,10 @@ class TableBuilder:
     """Accepts records in key order and returns the bytes of an SST file in chunks."""
 
     def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
-        """Set up a builder; `codec` and `level` are passed to `compressor`.
+        """Start building an SST file whose blocks are compressed with `codec` at `level`.
 
-        Source blocks compressed with `reused_codec` (RocksDB's name) are copied unchanged.
+        Input blocks that are already compressed with `reused_codec` (RocksDB's name for the codec)
+        are copied unchanged.
         """
         self._written: list[Piece] = []
         self._type, self._compress = compressor(codec, level)

@@ -76,7 +76,10 @@ class Compression(Struct, frozen=True):
 
 
 class FinishedSst(Struct, frozen=True):
-    """A written SST file: its size in bytes, the SHA-256 of its stored bytes, and any IV."""
+    """The size in bytes and the SHA-256 of a completed SST file.
+
+    An encrypted file also has an initialization vector (IV).
+    """
 
     path: Path
     size: int

@@ -59,7 +59,7 @@ class IngestedFile(Struct, frozen=True):
 
 
 class RefusedFile(Struct, frozen=True):
-    """An SST file that RocksDB refused to ingest: its display name and the reason (`what`)."""
+    """An SST file that RocksDB refused to ingest, with the reason in `what`."""
 
     shown_name: str
     what: str

@@ -45,7 +45,10 @@ class _Finish(Struct, frozen=True):
 
 
 class StoreBuilder:
-    """Builds a NewStore in a subprocess; a context manager that stops the subprocess on exit."""
+    """Creates a new RocksDB store from SST files, using a subprocess.
+
+    Use it as a context manager, which stops the subprocess on exit.
+    """
 
     def __init__(self) -> None:
         """Start the subprocess; call `make` next to create the store."""

@@ -12,7 +12,10 @@ BLOB_FAMILY = "default"
 
 
 def require_families(source: Path, found: Sequence[str], families: Sequence[str]) -> None:
-    """Raise SourceError, naming the missing ones, unless all `families` are in `found`."""
+    """Check that a store has all the column families in `families`.
+
+    `found` lists those that it has. Raise SourceError, naming the missing ones, if any is absent.
+    """
     missing = [name for name in families if name not in found]
     if missing:
         raise SourceError(

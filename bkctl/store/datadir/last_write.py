@@ -19,7 +19,10 @@ def last_write(store: Path) -> float:
 
 
 def state_of_files(store: Path) -> str:
-    """Return the names and sizes of a RocksDB's files, as a string that changes on any write."""
+    """Return a string that lists the names and sizes of a RocksDB database's files.
+
+    Comparing two such strings shows whether the database was written to in between.
+    """
     with os.scandir(store) as entries:
         found = [
             f"{entry.name} {entry.stat().st_size}"

@@ -58,12 +58,14 @@ def locate(
     master_key: Path | None = None,
     warn: Callable[[str], None] = lambda message: None,
 ) -> StoreLayout:
-    """Return the layout of the store at `path` (a data directory, its `db/`, or any RocksDB).
+    """Find the database and write-ahead log (WAL) directories of the store at `path`.
 
-    `wal_dir` overrides the WAL directory, which defaults to the database directory or the one named
-    in the newest OPTIONS file. `master_key` and `warn` are passed to AtRest for a store that is
-    encrypted at rest. Raise SourceError if `path` is not a RocksDB that bkctl can read, and
-    CorruptionError if the encryption dictionaries are corrupt.
+    `path` is a TiKV data directory or a RocksDB directory. `wal_dir` overrides the WAL directory.
+    `master_key` is the key file of an encrypted store, and `warn` is called if its permissions are
+    unsafe.
+
+    Raise SourceError if `path` is not a RocksDB database that bkctl can read. Raise CorruptionError
+    if the encryption dictionaries are corrupt.
     """
     if not path.exists():
         raise SourceError(

@@ -67,10 +67,11 @@ class MemoryFile:
 
 
 def memory_folder(work_dir: Path | None, needed: int) -> PrivateFolder:
-    """Create a directory on a tmpfs with `needed` bytes free; use it as a context manager.
+    """Create a temporary directory in memory (on a tmpfs) with room for `needed` bytes.
 
-    Use `work_dir` (by default the system's temporary directory) if it is on a tmpfs, otherwise
-    /dev/shm. Raise StorageError if neither has enough space.
+    Use the result as a context manager. The directory is in `work_dir` (by default the system's
+    temporary directory) if that is on a tmpfs, and otherwise in /dev/shm. Raise StorageError if
+    neither has enough space.
     """
     places = [place for place in _places(work_dir) if _is_memory(place)]
     free = {place: _free(place) for place in places}

@@ -82,10 +82,10 @@ def manifest_name(named: bytes, db_dir: Path) -> str:
 
 
 def open_sized(path: Path, size: int, named: str) -> int:
-    """Open a file that a MANIFEST lists with `size` bytes, and return its descriptor.
+    """Open a store file, check that it has `size` bytes, and return its file descriptor.
 
-    `named` describes the MANIFEST entry in errors. Raise CorruptionError if the file is missing or
-    has another size, SourceError if it cannot be read.
+    `named` says which MANIFEST lists the file, for error messages. Raise CorruptionError if the
+    file is missing or has another size, and SourceError if it cannot be read.
     """
     try:
         descriptor = open_regular(path)
@@ -146,7 +146,7 @@ def is_open(db_dir: Path) -> bool:
 def read_file_chunks(descriptor: int, size: int, key: FileKey | None = None) -> Iterator[bytes]:
     """Yield the first `size` bytes of an open file in chunks.
 
-    With `key`, apply its stream cipher, which decrypts ciphertext and encrypts plaintext.
+    If `key` is given, an encrypted file is decrypted with it, and a plaintext file is encrypted.
     """
     context = None if key is None else key.cipher.at(key.iv, 0)
     offset = 0

@@ -72,7 +72,10 @@ def take_added(db_dir: Path) -> dict[str, bytes]:
 
 
 class SnapshotFiles:
-    """Opens the files of one store snapshot; `keys` maps encrypted files' names to their keys."""
+    """Opens the files of a store snapshot, decrypting those that are encrypted.
+
+    `keys` maps the name of each encrypted file to its encryption key.
+    """
 
     def __init__(self, db_dir: Path) -> None:
         """Load the snapshot's file keys, if any; raise OSError if the snapshot is gone."""

@@ -19,7 +19,7 @@ API_NAMES = {API_V1: "V1", API_V1TTL: "V1TTL", API_V2: "V2"}
 
 
 class StoreIdent(Struct, frozen=True):
-    """A store's cluster ID, store ID and API version, which determines the RawKV encoding."""
+    """The identity of a TiKV store: its cluster ID, store ID and API version."""
 
     cluster_id: int = 0
     store_id: int = 0
@@ -35,7 +35,10 @@ def expired_by(ts: int, api_version: int) -> int | None:
 
 
 def has_plain_keys(is_raw: bool, api_version: int) -> bool:
-    """Return whether keys are stored unencoded (RawKV before API V2) instead of memcomparable."""
+    """Return whether TiKV stores user keys as they are, without memcomparable encoding.
+
+    This is the case only for RawKV data before API V2.
+    """
     return is_raw and api_version != API_V2
 
 

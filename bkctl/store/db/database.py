@@ -27,7 +27,10 @@ _IN_MEMORY = ("rocksdb.num-entries-active-mem-table", "rocksdb.num-entries-imm-m
 
 
 class Database:
-    """A store snapshot opened read-only; messages show `source` instead of the snapshot's path."""
+    """Read-only access to the keys and values of a store snapshot.
+
+    Error messages show the original store's path, `source`, instead of the snapshot's path.
+    """
 
     _readahead = READAHEAD
     hidden: HiddenKeys | None = None
@@ -116,9 +119,10 @@ class Database:
     def scan_columns(
         self, family: str, lower: bytes, upper: bytes, suffixes: Suffixes | None = None
     ) -> ColumnScan:
-        """Return a scan of a column family in `[lower, upper)` that yields record batches.
+        """Start a scan of the key range `[lower, upper)` that returns records in batches.
 
-        Batches are in key order. Records whose key has none of `suffixes` may be omitted.
+        The batches are in key order. `suffixes` is a filter on MVCC timestamps: records that do not
+        match it may be omitted.
         """
         from bkctl.store.scan.batch_scan import ColumnScan
 

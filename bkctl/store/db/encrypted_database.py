@@ -31,7 +31,10 @@ class EncryptedDatabase(Database):
     """A Database for an encrypted store snapshot, which reads the SST files without RocksDB."""
 
     def __init__(self, db_dir: Path, source: Path, tables: Tables | None = None) -> None:
-        """Open `db_dir`, using only `tables` if given; raise CorruptionError if it is corrupt."""
+        """Open the encrypted store snapshot in `db_dir`; raise CorruptionError if it is corrupt.
+
+        If `tables` is given, the snapshot's SST files are read through it.
+        """
         self._db_dir, self._source = db_dir, source
         self._blobs: Blobs | None = None
         self._scans: WeakSet[MemoryScan] = WeakSet()

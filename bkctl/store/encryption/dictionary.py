@@ -77,10 +77,11 @@ class AtRest:
         self._files.refresh()
 
     def key_of(self, path: Path) -> FileKey | None:
-        """Return the file's key as of the last `refresh`, or None if the file is not encrypted.
+        """Return the encryption key of a store file, or None if the file is not encrypted.
 
-        Raise SourceError if the encryption method is unknown or the master key is wrong, missing or
-        held in a KMS. Raise CorruptionError if a dictionary is corrupt.
+        The answer reflects `file.dict` as of the last `refresh`. Raise SourceError if the
+        encryption method is unknown or the master key is wrong, missing or held in a KMS. Raise
+        CorruptionError if an encryption dictionary is corrupt.
         """
         info = self._info(path)
         if info is None or info.method == encryptionpb_pb2.PLAINTEXT:
@@ -89,7 +90,9 @@ class AtRest:
         try:
             return FileKey(cipher, info.iv)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.path}: invalid entry of {path}: {e}") from None
+            raise CorruptionError(
+                f"{self.path}: the file dictionary has an invalid entry for {path}: {e}"
+            ) from None
 
     def open(self, path: Path) -> FileReader:
         """Open a file of a running or stopped store to read its decrypted contents.
@@ -198,11 +201,10 @@ class PathFinder:
         return None
 
     def _find_root(self, folder: str, names: Iterable[str]) -> str | None:
-        """Return the data directory under which TiKV's file dictionary lists the subdirectory
-        `folder`.
+        """Work out which path TiKV used for its data directory, from the paths in `file.dict`.
 
-        `names` are all paths in the dictionary. Return None if none of them is in such a
-        subdirectory.
+        `names` are those paths. The result is the parent of the subdirectory named `folder`, or
+        None if no path contains that subdirectory.
         """
         if folder not in self._roots:
             inside = re.compile(f"(|.*/){re.escape(folder)}/[^/]+", re.DOTALL)

@@ -43,7 +43,10 @@ class EnvelopeHeader(Struct, frozen=True):
     size: int
 
     def check(self, content: bytes, path: Path) -> None:
-        """Raise CorruptionError, naming `path`, unless `content` has the header's size and CRC."""
+        """Check an encryption dictionary's `content` against the size and CRC in this header.
+
+        Raise CorruptionError, naming `path`, if either differs.
+        """
         if len(content) != self.size:
             raise CorruptionError(
                 f"{path}: the encryption dictionary is truncated or corrupt: it has "
@@ -75,17 +78,17 @@ def parse_header(data: bytes, path: Path) -> EnvelopeHeader:
 
 
 def read_envelope(path: Path, master_keys: MasterKeys) -> bytes:
-    """Return the decrypted content of the dictionary file `path`; plaintext needs no key.
+    """Read the encryption dictionary at `path` and return its decrypted content.
 
-    Raise SourceError if the master key is wrong, missing or held in a KMS, and CorruptionError if
-    the file is corrupt.
+    No master key is needed if the dictionary is not encrypted. Raise SourceError if the master key
+    is wrong, missing or held in a KMS, and CorruptionError if the file is corrupt.
     """
     try:
         data = read_small(path, _MAX_BYTES)
     except FileNotFoundError:
         raise CorruptionError(
-            f"{path}: missing, although the store has encrypted files; they cannot be decrypted "
-            "without this key dictionary"
+            f"{path}: the key dictionary is missing, although the store has encrypted files; they "
+            "cannot be decrypted without this key dictionary"
         ) from None
     except OSError as e:
         raise SourceError(
@@ -126,8 +129,8 @@ def open_envelope(content: bytes, path: Path, master_keys: MasterKeys) -> bytes:
     nonce, tag = metadata.get("iv", b""), metadata.get("aes_gcm_tag", b"")
     if len(nonce) != _NONCE_SIZE or len(tag) != _TAG_SIZE:
         raise CorruptionError(
-            f"{path}: the encryption dictionary is corrupt: its IV or tag is missing or has "
-            "the wrong size"
+            f"{path}: the encryption dictionary is corrupt: its initialization vector (IV) or "
+            "authentication tag is missing or has the wrong size"
         )
     return _decrypt(nonce, encrypted.content + tag, path, master_keys)
 

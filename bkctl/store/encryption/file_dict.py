@@ -70,8 +70,8 @@ class FileDictionary:
                 self._read_records()
         except FileNotFoundError:
             raise CorruptionError(
-                f"{self.path}: missing, although the key dictionary exists; cannot determine "
-                "which files of the store are encrypted"
+                f"{self.path}: the file dictionary is missing, although the key dictionary "
+                "exists; cannot determine which files of the store are encrypted"
             ) from None
         except OSError as e:
             raise SourceError(
@@ -101,10 +101,12 @@ class FileDictionary:
         try:
             return parse(encryptionpb_pb2.FileInfo, content)
         except CorruptionError as e:
-            raise CorruptionError(f"{self.path}: invalid entry of {name!a}: {e}") from None
+            raise CorruptionError(
+                f"{self.path}: the file dictionary is corrupt: invalid entry for {name!a}: {e}"
+            ) from None
 
     def _read_all(self, file: BinaryIO) -> None:
-        """Read the header and the base dictionary that precedes the log records."""
+        """Read the header of `file.dict` and the initial set of file entries that follows it."""
         header = parse_header(self._read(0, HEADER_SIZE), self.path)
         left = os.fstat(file.fileno()).st_size - HEADER_SIZE
         self._is_log = header.version == LOG_VERSION
@@ -130,7 +132,7 @@ class FileDictionary:
         self._read_to = HEADER_SIZE + header.size
 
     def _read_records(self) -> None:
-        """Apply the complete log records that were appended since the last read."""
+        """Load the changes that TiKV has appended to `file.dict` since the last read."""
         rest = b""
         while chunk := self._read(self._read_to + len(rest), _CHUNK):
             rest += chunk
@@ -139,7 +141,9 @@ class FileDictionary:
             rest = rest[used:]
 
     def _take_records(self, data: bytes) -> int:
-        """Apply the complete log records in `data` and return the number of bytes consumed."""
+        """Apply the complete `file.dict` change records in `data`; return how
+        many bytes they use.
+        """
         pos = 0
         while pos + _RECORD_HEADER <= len(data):
             name_start = pos + _RECORD_HEADER

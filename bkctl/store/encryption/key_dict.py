@@ -28,7 +28,10 @@ METHODS = {
 
 
 class KeyDictionary:
-    """A store's data keys, loaded (with the master key) only on the first call of `cipher`."""
+    """TiKV's `key.dict`, which holds the data keys that encrypt a store's files.
+
+    It is decrypted with the master key when `cipher` is first called.
+    """
 
     def __init__(self, path: Path, master_keys: MasterKeys) -> None:
         self._path, self._master_keys = path, master_keys

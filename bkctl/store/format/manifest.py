@@ -47,13 +47,14 @@ LOG_NUMBER, NEXT_FILE, MIN_LOG_TO_KEEP = 2, 3, 10
 
 
 class LogHistory(Struct, frozen=True):
-    """The facts in a MANIFEST that are used to detect missing write-ahead log (WAL) files.
+    """What a MANIFEST records about write-ahead log (WAL) files, used to detect missing ones.
 
-    When the MANIFEST was created, the last sequence number was `start_sequence` and the next file
-    number was `next_file`. WAL files created since then hold only writes after sequence number
-    `flushed_to`. `named` holds the numbers of those files that the MANIFEST mentions and still
-    needs. `kept_from` is the number of the oldest WAL file that RocksDB needs, or 0 if it is not
-    recorded.
+    `start_sequence` and `next_file` are RocksDB's last sequence number and next file number at the
+    time the MANIFEST was created. WAL files created since then hold only writes after sequence
+    number `flushed_to`.
+
+    `named` holds the numbers of those newer WAL files that the MANIFEST mentions and still needs.
+    `kept_from` is the number of the oldest WAL file that RocksDB needs, or 0 if it is not recorded.
     """
 
     next_file: int = 0
@@ -92,7 +93,7 @@ class HistoryBuilder:
                 self._flushed_to = last_sequence
 
     def history(self, oldest: int, last_sequence: int) -> LogHistory:
-        """Return the accumulated history, ignoring WAL files numbered below `oldest`."""
+        """Return the collected facts about WAL files, ignoring files numbered below `oldest`."""
         if not self._says_what_is_kept:
             # Older RocksDB versions delete WAL files that a fully flushed column family still
             # names.
@@ -131,7 +132,10 @@ class LiveFile(Struct, frozen=True):
 
 
 def outline(files: Iterable[LiveFile]) -> int:
-    """Return a CRC-32 of the files' numbers, sizes, last sequence numbers and key bounds."""
+    """Return a checksum that identifies a set of SST files by their MANIFEST entries.
+
+    It is a CRC-32 of each file's number, size, last sequence number and key range.
+    """
     checksum = 0
     for file in sorted(files, key=attrgetter("number")):
         facts = f"{file.number} {file.size} {file.largest_sequence} ".encode()
@@ -147,7 +151,10 @@ class TrackedLog(Struct, frozen=True):
 
 
 class ColumnFamily(Struct, frozen=True):
-    """A column family; its unflushed records are in WAL files numbered `log_number` or higher."""
+    """A RocksDB column family, as recorded in the MANIFEST.
+
+    Its unflushed records are in the WAL files numbered `log_number` or higher.
+    """
 
     id: int
     name: str

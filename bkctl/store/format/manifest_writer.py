@@ -60,7 +60,10 @@ def with_files(
 
 
 def _release_wals_edit(state: ManifestState, next_log: int) -> bytes:
-    """Encode an edit that sets the last sequence number and releases WALs before `next_log`."""
+    """Encode a MANIFEST edit that marks WAL files numbered below `next_log` as obsolete.
+
+    The edit also records the last sequence number of `state`.
+    """
     last = _LAST_SEQUENCE + encode_uvarint(state.last_sequence)
     return last + _LOGS_DELETED + _text(encode_uvarint(next_log))
 

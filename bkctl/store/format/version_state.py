@@ -47,7 +47,11 @@ class Edits(Struct):
     moves: list[Move] = field(default_factory=list)
 
     def add(self, record: bytes, came: Iterable[Span], went: Iterable[Span]) -> None:
-        """Record one edit; `came` and `went` are the key ranges of ingested and dropped files."""
+        """Append one MANIFEST version edit to the history.
+
+        `came` holds the key ranges of the SST files that it ingested, and `went` those that it
+        dropped.
+        """
         before = self.checksums[-1] if self.checksums else 0
         self.checksums.append(zlib.crc32(record, before))
         self.moves += (Move(len(self.checksums), *span) for span in (*came, *went))
@@ -73,10 +77,11 @@ else:
 
 
 class Newest(Struct, frozen=True):
-    """Identifies the newest write CF record in a store's WAL, to detect a rolled-back store.
+    """Identifies the newest write CF record in a store's write-ahead log (WAL).
 
-    `sequence` is the record's sequence number, and `key` is a checksum of its key. Both are 0 if
-    the WAL has no such record.
+    A later backup uses it to detect that the store was reset to an older state. `sequence` is the
+    record's sequence number, and `key` is a checksum of its key. Both are 0 if the WAL has no such
+    record.
     """
 
     sequence: Count = 0

@@ -61,11 +61,13 @@ def check_logs(
     opened: Opener = FileReader,
     options: int = 0,
 ) -> list[KeptLog]:
-    """Validate the copies of the WAL files and return how much of each to keep, oldest first.
+    """Validate a store's write-ahead log (WAL) files and decide how much of each to replay.
 
-    `copies` is the directory that holds them under their original names; `opened` opens one.
-    `options` is the number of the store's newest OPTIONS file, or 0. Raise CorruptionError, naming
-    the file, if a WAL file is missing, truncated or corrupt.
+    The result is ordered oldest first. The files are read from their copies in the directory
+    `copies`, using the function `opened`. `options` is the number of the store's newest OPTIONS
+    file, or 0.
+
+    Raise CorruptionError, naming the file, if a WAL file is missing, truncated or corrupt.
     """
     _check_tracked(logs, state)
     read = [_ReadLog(log, read_wal(copies / log.path.name, log.number, opened)) for log in logs]
@@ -174,9 +176,9 @@ def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestStat
         explained = is_oldest or _may_be_ingested(missing, history.next_file, state)
     if missing and not explained:
         raise CorruptionError(
-            f"{this.log.path}: writes {missing[0]} to {missing[-1]} are missing: {what} ends with "
-            f"RocksDB sequence number {missing[0] - 1}, and this WAL file starts with {first}; "
-            f"{_INCOMPLETE}"
+            f"{this.log.path}: the writes with RocksDB sequence numbers {missing[0]} to "
+            f"{missing[-1]} are missing: {what} ends with {missing[0] - 1}, and this WAL file "
+            f"starts with {first}; {_INCOMPLETE}"
         )
 
 
@@ -202,7 +204,10 @@ def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
 def _check_damage(
     damaged: _ReadLog, read: Sequence[_ReadLog], state: ManifestState, *, point_in_time: bool
 ) -> None:
-    """Raise CorruptionError unless replay may safely stop at the corruption in `damaged`."""
+    """Decide whether WAL replay may stop at the corrupt record in the WAL file `damaged`.
+
+    Raise CorruptionError if it may not.
+    """
     log, found = damaged.log, damaged.found
     newer = [this for this in read if this.log.number > log.number and this.found.first is not None]
     # TiKV does not start with such SST files either. They also prove that the WAL file was once
@@ -222,7 +227,10 @@ def _check_damage(
 
 
 def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
-    """Raise CorruptionError if SST files hold writes that show the WAL to be truncated."""
+    """Raise CorruptionError if an SST file has newer writes than the end of the WAL.
+
+    Such writes show that the WAL is truncated.
+    """
     last = next((this for this in reversed(taken) if this.found.first is not None), None)
     if last is None or any(tracked.number == last.log.number for tracked in state.tracked_logs):
         return  # a tracked WAL file has already been checked for truncation
@@ -230,9 +238,9 @@ def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
     for file in _flushed_beyond(last.log.number, state):
         if file.largest_sequence > highest and file.largest_sequence not in state.ingested:
             raise CorruptionError(
-                f"{last.log.path}: the write-ahead log is truncated: it ends with write "
-                f"{highest}, but {file.name} holds write {file.largest_sequence} (RocksDB "
-                f"sequence numbers); {_INCOMPLETE}"
+                f"{last.log.path}: the write-ahead log is truncated: it ends at RocksDB sequence "
+                f"number {highest}, but {file.name} holds a later write with sequence number "
+                f"{file.largest_sequence}; {_INCOMPLETE}"
             )
 
 

@@ -172,7 +172,7 @@ def _is_valid_record(block: bytes, pos: int, number: int) -> bool:
 
 
 def _candidate_offsets(block: bytes, first: int) -> list[int]:
-    """Return the offsets from `first` on where the bytes could be a record's length and type."""
+    """Return the offsets in a WAL block, from `first` on, that might hold a record header."""
     count = len(block) - HEADER_SIZE + 1
     if count <= first:
         return []

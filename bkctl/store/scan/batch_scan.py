@@ -34,13 +34,14 @@ Stored = tuple[ByteStrings, StoredValues]
 
 
 class Ways(Struct, frozen=True):
-    """The alternative ways in which a scan can read one column family.
+    """The data sources that a scan can use to read one column family.
 
-    `tables` returns the SST files for bkctl's own readers. It raises UnreadableError if they do not
-    hold the entire column family. `plain` starts the fallback scan with RocksDB, given a start key
-    and the error that caused the fallback. `blobs` reads values from Titan's blob files. Blocks
-    compressed with `reused_codec` are also kept in compressed form, so that an SST writer can copy
-    them.
+    `tables` returns the SST files, which bkctl normally reads itself. It raises UnreadableError if
+    they do not hold the entire column family. `plain` then starts a RocksDB scan, given a start key
+    and that error.
+
+    `blobs` reads values from Titan's blob files. Blocks compressed with `reused_codec` are also
+    kept in compressed form, so that an SST writer can copy them.
     """
 
     tables: Callable[[], Tables]
@@ -80,7 +81,7 @@ class ColumnScan:
 
     @property
     def is_merged(self) -> bool:
-        """Whether everything so far was read by the vectorized reader, without a fallback."""
+        """Whether the scan still uses its fastest reader, which merges SST files in batches."""
         return self._ours is not None and not isinstance(self._ours, RowScan)
 
     @property
@@ -184,7 +185,7 @@ class ColumnScan:
                 self._fall_back(key, e)
 
     def _fall_back(self, key: bytes, why: BkctlError | OSError) -> None:
-        """Switch to the next slower reader, starting at `key`."""
+        """Continue the scan at `key` with a slower reader, because the current reader failed."""
         was_rows = isinstance(self._ours, RowScan)
         self._ours, self._lower = None, key
         if self._may_have_blobs and not was_rows:

@@ -21,7 +21,7 @@ _PLAIN_TRAILER = 1
 
 
 class UnreadableError(BkctlError):
-    """Raised for data that bkctl's own readers do not support, so that RocksDB reads it instead."""
+    """Raised when bkctl cannot read SST files directly, so that the caller uses RocksDB instead."""
 
 
 class FileBlocks(Struct, frozen=True):

@@ -40,7 +40,7 @@ class HiddenKeys:
         return cls(zip(keys[::2], keys[1::2], strict=True), families.decode().split(","))
 
     def applies_to(self, family: str) -> bool:
-        """Return whether the exclusion applies to a column family."""
+        """Return whether scans of this column family must skip the excluded key ranges."""
         return family in self._families
 
     def has(self, key: bytes) -> bool:

@@ -65,13 +65,13 @@ class MergedScan:
         suffixes: Suffixes | None = None,
         reused_codec: str = "",
     ) -> None:
-        """Start the scan; the first batch reads about `first` bytes from each sorted run of SST
-        files.
+        """Start a scan of the key range `[lower, upper)` in a column family.
 
-        Records whose timestamp suffix is outside `suffixes` may be omitted. Without `suffixes`,
-        blocks compressed with `reused_codec` are kept with the values, so that an SST writer can
-        copy them unchanged. Raise UnreadableError or CorruptionError if this reader cannot read the
-        files.
+        The first batch reads about `first` bytes from each sorted run of SST files. Records whose
+        MVCC timestamp does not match the filter `suffixes` may be omitted. Without that filter,
+        blocks compressed with `reused_codec` are kept so that an SST writer can copy them.
+
+        Raise UnreadableError or CorruptionError if this reader cannot read the files.
         """
         self._lower, self._upper, self._suffixes = lower, upper, suffixes
         if suffixes is not None:
@@ -146,10 +146,7 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Remove the records that sort after `bound` from the batches in `pieces`.
-
-        The removed records are kept for the next merge.
-        """
+        """Set aside the records that sort after `bound`, so that the next merge handles them."""
         before: list[Columns] = []
         after: list[Columns] = []
         for piece in pieces:
@@ -195,7 +192,10 @@ class MergedScan:
 
 
 def _shown(columns: Columns, previous: bytes | None) -> tuple[ByteStrings, StoredValues]:
-    """Return the newest record of each key, omitting deletions and the key `previous`."""
+    """Return the newest record of each key, unless that record is a deletion.
+
+    Records of the key `previous` are left out too.
+    """
     kinds = columns.trailers & _KIND_MASK
     is_value = kinds == _VALUE
     is_blob = None
@@ -285,9 +285,10 @@ def _values_in(order: I64, pieces: Sequence[Columns]) -> ByteStrings:
 
 
 def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None:
-    """Return the compressed source blocks that can still be copied unchanged after a merge.
+    """Find the compressed SST blocks whose records remain together after a merge.
 
-    `pieces` are the merged record batches, and `places` holds the new position of each record.
+    An SST writer can copy these blocks unchanged. `pieces` are the merged record batches, and
+    `places` holds the new position of each record.
     """
     stops = np.cumsum([len(piece) for piece in pieces]).tolist()
     return combine_blocks(
@@ -300,9 +301,9 @@ def _blocks_among(pieces: Sequence[Columns], places: I64) -> StoredBlocks | None
 
 
 def _put_among(many: Columns, few: Columns) -> Columns | None:
-    """Merge a small batch into a large one by binary search.
+    """Merge the small record batch `few` into the large batch `many` by binary search.
 
-    Return None if a key of `few` has several records in `many`, which requires a sort.
+    Return None if a key of `few` has several records in `many`. The caller must then sort instead.
     """
     at, is_found = search(many.keys, few.keys)
     if len(same := np.flatnonzero(is_found)):

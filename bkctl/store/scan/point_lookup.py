@@ -39,14 +39,13 @@ class Lookup:
         """The number of runs that the last lookup read, among which the byte budget is divided."""
 
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
-        """Return the newest value of each of the sorted `keys`.
+        """Look up the sorted `keys` in the SST files and return the newest value of each.
 
-        About `plain_bytes` uncompressed bytes are read, and at most twice that, but at least one
-        block per sorted run. The result may therefore cover only the first few keys, but always at
-        least one.
+        Reading stops after roughly `plain_bytes` uncompressed bytes. The result may therefore cover
+        only the first few keys, but always at least one. Return None if one of those keys is
+        missing or deleted.
 
-        Return None if any of those keys is missing or deleted. Raise UnreadableError,
-        CorruptionError or StorageError if the SST files cannot be read.
+        Raise UnreadableError, CorruptionError or StorageError if the SST files cannot be read.
         """
         listed, count = keys.tolist(), len(keys)
         newest = np.zeros(count, np.uint64)
@@ -141,7 +140,10 @@ def _newest(run: SortedRun) -> int:
 
 
 def _gathered(found: Sequence[ByteStrings], source: I64, row: I64) -> ByteStrings:
-    """Return the strings `found[source[i]][row[i]]` for all `i`."""
+    """Combine byte strings from several batches into one batch.
+
+    Item `i` of the result is row `row[i]` of the batch `found[source[i]]`.
+    """
     if len(found) == 1:
         return found[0].take(row)
     parts = [np.flatnonzero(source == number) for number in range(len(found))]

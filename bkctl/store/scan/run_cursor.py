@@ -67,10 +67,11 @@ class Cursor:
         return self._file < len(self._files)
 
     def plan(self, beyond: bytes | None, least: int, most: int) -> int:
-        """Choose the next blocks to read from the current SST file; return their estimated size.
+        """Choose the next data blocks to read from the current SST file; return their estimated
+        size.
 
-        The blocks extend past the key `beyond`, or as far as possible if it is None. Their
-        uncompressed size is roughly between `least` and `most` bytes. At least one block is chosen.
+        At least one block is chosen. The choice tries to reach past the key `beyond`, or as far as
+        possible if that is None. It is kept roughly between `least` and `most` uncompressed bytes.
         """
         table = self._table
         if table is None:
@@ -124,9 +125,10 @@ class Cursor:
         self.stretches.append(stretch)
 
     def put_back(self, share: float) -> bool:
-        """Discard some of the undecoded blocks and rewind, so that they are read again later.
+        """Discard the last of the data blocks that were read but not decoded, to read them again
+        later.
 
-        The first `share` (a fraction) of the blocks is kept, and at least one block. Return whether
+        `share` is the fraction of the blocks to keep. At least one block is kept. Return whether
         any block was discarded.
         """
         total = sum(map(len, self.stretches))

@@ -88,7 +88,7 @@ class SstTable:
         self._sst.forget()
 
     def forget_tail(self) -> None:
-        """Drop the end of the file that was cached when it was opened."""
+        """Free the cached copy of the SST file's last bytes."""
         self._sst.forget_tail()
 
     def blocks(self, lower: bytes, upper: bytes) -> tuple[int, int]:
@@ -99,11 +99,10 @@ class SstTable:
         return first, min(stop, len(self))
 
     def stop(self, first: int, stop: int, least: int, most: int, beyond: bytes | None) -> int:
-        """Choose how many data blocks to read from block `first`, and return the end block number.
+        """Choose how many data blocks to read, starting at block number `first`.
 
-        The read extends through the block that reaches the key `beyond`, but covers at least
-        `least` and at most `most` compressed bytes. The result is exclusive and never exceeds
-        `stop`.
+        Return the number of the first block not to read, which is at most `stop`. The read tries to
+        reach the key `beyond`, within the limits of `least` and `most` compressed bytes.
         """
         offsets, start = self._offsets, self._offsets[first]
         if beyond is not None:
@@ -216,7 +215,10 @@ class Tables:
     """The SST files of a store snapshot by column family, with an LRU cache of open files."""
 
     def __init__(self, db_dir: Path, files: SnapshotFiles | None = None) -> None:
-        """Set up lazy access to `db_dir`; `files` overrides how its files are opened."""
+        """Prepare to read the SST files of the store snapshot in `db_dir`, without opening any yet.
+
+        If `files` is given, it is used to open them.
+        """
         self.db_dir = db_dir
         self._view_files = files
         self._state: ManifestState | None = None

@@ -36,15 +36,18 @@ _MANIFEST = "MANIFEST-000001"
 
 
 class LogPiece(Struct, frozen=True):
-    """A chunk of the WAL: write batches by WAL file number, in order, totalling `size` bytes."""
+    """A chunk of a store's write-ahead log (WAL) that is replayed as one unit.
+
+    It holds write batches, grouped by WAL file number, with a total of `size` bytes.
+    """
 
     batches: dict[int, list[bytes]]
     size: int
 
     def write(self, folder: Path, state: ManifestState) -> None:
-        """Write the chunk to an empty directory as a RocksDB with the column families of `state`.
+        """Create a RocksDB database in the empty directory `folder`, with this chunk as its WAL.
 
-        Raise OSError on failure.
+        The database has the column families of `state`. Raise OSError on failure.
         """
         (folder / _MANIFEST).write_bytes(b"".join(empty_manifest(state, max(self.batches) + 1)))
         (folder / "CURRENT").write_text(f"{_MANIFEST}\n")

@@ -47,9 +47,10 @@ class NamedManifest:
     """
 
     def __init__(self, folder: Path, at_rest: AtRest | None) -> None:
-        """Read CURRENT; `at_rest` holds the dictionaries of an encrypted store.
+        """Find the name of the current MANIFEST by reading the CURRENT file in `folder`.
 
-        Raise CorruptionError or SourceError if CURRENT cannot be read.
+        `at_rest` supplies the encryption keys of an encrypted store. Raise CorruptionError or
+        SourceError if CURRENT cannot be read.
         """
         self._folder, self._at_rest = folder, at_rest
         self._current_content = current(folder)

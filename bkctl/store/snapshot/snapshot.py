@@ -48,12 +48,14 @@ _ATTEMPTS = 200
 
 
 class StoreSnapshot:
-    """A store snapshot in a private directory; a context manager. Open `db_dir` read-only.
+    """A consistent, point-in-time set of a store's RocksDB files, kept in a private directory.
 
-    `state` lists the live files, and `manifest` is the store's MANIFEST, for messages. If `has_wal`
-    is true, WAL files were copied and must be replayed within `replaying` before workers start.
-    `unknown_files` are SST files in the store that its MANIFEST never mentions. `is_live` is true
-    if another process had the store open.
+    Use it as a context manager, and open `db_dir` read-only. If `has_wal` is true, the copied WAL
+    files must first be replayed within `replaying`.
+
+    `state` lists the live files, and `manifest` is the store's MANIFEST, for messages.
+    `unknown_files` are SST files that the MANIFEST never mentions. `is_live` is true if another
+    process had the store open.
     """
 
     manifest: Path
@@ -131,12 +133,12 @@ class StoreSnapshot:
 
     @property
     def lost(self) -> dict[str, str]:
-        """The reason for each SST file that could not be opened, by file name."""
+        """A mapping from the name of each SST file that could not be opened to the reason."""
         return self._held.lost
 
     @property
     def lost_blobs(self) -> dict[BlobFileMeta, str]:
-        """The reason for each blob file that could not be opened."""
+        """A mapping from each Titan blob file that could not be opened to the reason."""
         return self._blobs.lost
 
     @contextlib.contextmanager
@@ -160,7 +162,7 @@ class StoreSnapshot:
             self.state = read_manifest(blocks, path, torn_tail_ok=self._point_in_time)
 
     def narrow(self, hidden: Iterable[LiveFile]) -> Path:
-        """Create a second RocksDB directory without the `hidden` SST files, and return its path.
+        """Create a variant of the snapshot that omits the `hidden` SST files; return its directory.
 
         The WAL must have been replayed. Raise StorageError if the directory cannot be written.
         """

@@ -18,10 +18,11 @@ from bkctl.store.titan.manifest import FOLDER
 
 
 def mark_blob_indexes(db_dir: Path, source: Path) -> None:
-    """Rewrite the WAL files that contain blob indexes, if the snapshot `db_dir` has a titandb.
+    """Rewrite the references to Titan blob files in a snapshot's WAL, to prepare it for replay.
 
-    The files must be validated and not open in RocksDB. `source` is the store's directory, for
-    messages. Raise CorruptionError, naming the file, or StorageError if there is no space.
+    Do nothing if the snapshot `db_dir` has no titandb directory. The WAL files must be validated
+    and not open in RocksDB. `source` is the store's directory, for messages. Raise CorruptionError,
+    naming the file, or StorageError if there is no space.
     """
     if not (db_dir / FOLDER).is_dir():
         return

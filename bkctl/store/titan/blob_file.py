@@ -165,9 +165,9 @@ class BlobFile:
     def _check_place(self, start: int, largest: int, end: int) -> None:
         if start < self._start or end > self._end:
             raise CorruptionError(
-                f"a blob record ending at offset {end} is outside of the file's records, which "
-                f"span offsets {self._start} to {self._end}: the Titan blob file or the reference "
-                "to it is corrupt"
+                "the Titan blob file or the reference to it is corrupt: a blob record ending at "
+                f"offset {end} is outside of the file's records, which span offsets {self._start} "
+                f"to {self._end}"
             )
         if largest > MAX_RECORD_SIZE:
             raise CorruptionError(

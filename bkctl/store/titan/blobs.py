@@ -41,7 +41,9 @@ class Blobs:
     def __init__(
         self, folder: Path, shown: Path, opened: Callable[[Path], FileReader] = FileReader
     ) -> None:
-        """Store the arguments; `opened` opens a file to read its decrypted contents."""
+        """Prepare to read the blob files in `folder`, using the function
+        `opened` to open each one.
+        """
         self._folder, self._shown = folder, shown
         self._open_file = opened
         self._open: OrderedDict[int, tuple[FileReader, BlobFile]] = OrderedDict()
@@ -99,11 +101,10 @@ class Blobs:
         return joined.take(places)
 
     def _fetch(self, keys: ByteStrings, indexes: ByteStrings, room: list[int]) -> list[bytes]:
-        """Read the values that the blob `indexes` point to, in order, until a size limit is
-        reached.
+        """Read values from Titan blob files, in the order of `indexes`, up to a size limit.
 
-        Value `i` is returned only if the total size including it is at most `room[i]`. The first
-        value is always returned.
+        `room[i]` is the limit on the total size of values 0 to `i`. The first value is always
+        returned.
         """
         places = self._parse(keys, indexes)
         limit = int(max(room[0], 1) / self._growth)

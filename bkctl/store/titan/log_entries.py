@@ -45,10 +45,11 @@ _BLOB_INDEXES = (16, 17)
 
 
 def with_marked_indexes(batch: bytes) -> bytes | None:
-    """Return the write batch with its blob index types set to 0, or None if it has no blob index.
+    """Return a copy of a WAL write batch in which each Titan blob index has its type byte set to 0.
 
+    A blob index is a reference to a value in a blob file. Return None if the batch has none.
     Entries that cannot be parsed are left for RocksDB to report. Raise CorruptionError for a blob
-    index whose type is not Titan's.
+    index of unknown type.
     """
     if not any(tag in batch for tag in _BLOB_INDEXES):
         return None

@@ -34,7 +34,10 @@ _NUMBERS = {_ADDED: 2, _ADDED_V2: 4, _ADDED_V3: 5}
 
 
 class BlobFileMeta(Struct, frozen=True):
-    """A blob file's MANIFEST entry; `size` is in bytes, and the user keys are empty if unknown."""
+    """The entry of one blob file in Titan's MANIFEST.
+
+    `size` is in bytes. The file's smallest and largest keys are empty if they are unknown.
+    """
 
     number: int
     size: int
