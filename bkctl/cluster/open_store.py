@@ -14,10 +14,9 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 
 class OpenStore(Protocol):
-    """An open snapshot of a TiKV store, local or remote, with its WAL and Raft log replayed.
+    """An open snapshot of a local or remote TiKV store, with its WAL and Raft log replayed.
 
-    The snapshot's paths are on the machine that holds the store, which `place` names.
-    `bkctl.cluster.replayed_store.RaftSource` is the local implementation.
+    All paths refer to the machine that holds the store.
     """
 
     is_log_ignored: bool
@@ -55,9 +54,7 @@ class OpenStore(Protocol):
 
     @property
     def lineage(self) -> Lineage | None:
-        """The record of the store's file history at the time of the snapshot, or None if
-        unavailable.
-        """
+        """The history of the store's SST files up to the snapshot, or None if it is unavailable."""
 
     def live_files(self) -> tuple[LiveFile, ...]:
         """Return the SST files of the store snapshot."""
@@ -89,7 +86,7 @@ class OpenStore(Protocol):
         """
 
     def rest(self) -> None:
-        """Indicate that no more reads will follow for now, so that resources can be released."""
+        """Let the store release resources, because the caller will not read from it for a while."""
 
     def close(self) -> None:
         """Release the store; may be called twice."""

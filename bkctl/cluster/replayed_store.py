@@ -60,7 +60,10 @@ class RaftSource(Source):
                 yield self._raft
 
     def finish_opening(self) -> None:
-        """Finish opening a store after `replaying`; close the store if that fails."""
+        """Finish opening the store after the caller has applied its Raft log.
+
+        If this fails, the store is closed.
+        """
         try:
             self._identify()
         except BaseException:

@@ -33,7 +33,9 @@ class ReplicaCandidate(Struct, frozen=True):
 
     @property
     def log(self) -> tuple[int, int]:
-        """The (last term, last index) by which Raft logs are ranked."""
+        """The term and index of the replica's last Raft entry; the newest log
+        has the highest pair.
+        """
         return self.replica_status.last_term, self.replica_status.last_index
 
 
@@ -109,9 +111,7 @@ def choose(
 def _reject_possibly_merged(
     found: dict[int, Choice], regions: Mapping[int, Sequence[ReplicaCandidate]]
 ) -> None:
-    """Mark Regions as unfit if they may already be merged, directly or through
-    a chain of merges.
-    """
+    """Mark as unreadable each Region that may already have been merged into another Region."""
     has_changed = True
     while has_changed:
         has_changed = False
@@ -199,7 +199,10 @@ def _choose(
 
 
 def _is_log_available(replica_status: ReplicaStatus, config: ReplicaStatus, store_id: int) -> bool:
-    """Return whether a voter counts toward the quorum, which includes a peer not yet created."""
+    """Return whether a voter's Raft log is available, so that the voter counts toward the quorum.
+
+    A peer that its store has not created yet also counts.
+    """
     if replica_status.trouble:
         return False
     if not replica_status.is_gone:

@@ -35,7 +35,7 @@ Each = Callable[[Callable[[int], Any], Sequence[int]], list[Any]]
 
 
 class Election:
-    """One offline replica selection among stores, which determines where each Region is read."""
+    """The process of selecting, for each Region, the store whose replica is read."""
 
     def __init__(
         self,

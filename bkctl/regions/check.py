@@ -26,7 +26,10 @@ _STATES = {
 
 
 class Mismatch(Struct, frozen=True):
-    """A range that must not be read from the store; `kind` is one of `bkctl.errors.KINDS`."""
+    """A planned backup range that must not be read, because the store's Region record disagrees.
+
+    `kind` is the error category, one of `bkctl.errors.KINDS`.
+    """
 
     backup_range: BackupRange
     kind: str

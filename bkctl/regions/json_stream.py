@@ -45,7 +45,10 @@ class JsonStream:
     """
 
     def __init__(self, pieces: Iterable[bytes], source: str, advice: str) -> None:
-        """`pieces` are the document's bytes, UTF-8, UTF-16 or UTF-32, with or without a BOM."""
+        """Prepare to read a JSON document from the chunks of bytes in `pieces`.
+
+        The encoding may be UTF-8, UTF-16 or UTF-32, with or without a BOM.
+        """
         self._texts = _decoded(pieces)
         self._source, self._advice = source, advice
         self._buffer, self._at, self._ended = "", 0, False
@@ -54,9 +57,10 @@ class JsonStream:
         self._scan = json.JSONDecoder(parse_constant=self._reject_constant).raw_decode
 
     def skip_to(self, beginning: re.Pattern[str]) -> None:
-        """Skip leading lines of other text, up to the end of the first match of `beginning`.
+        """Skip any lines that precede the JSON document, whose start matches the pattern
+        `beginning`.
 
-        The pattern is tried at the start of each line. If no line matches, nothing is skipped.
+        The matched text is skipped too. If no line starts with a match, nothing is skipped.
         """
         self.peek()
         at = self._at

@@ -43,9 +43,7 @@ _WITHOUT_DATA = {
 
 
 class LocalRegions(Struct, frozen=True):
-    """The Regions whose data a store holds, and the Regions that it has a record of but no data
-    for.
-    """
+    """The Regions that a store has records of, divided into those with and without usable data."""
 
     regions: list[Region]
     skipped: list[Skipped]
@@ -93,7 +91,9 @@ def parse_region_record(region_id: int, value: bytes) -> tuple[PeerState, Region
     try:
         state, region = parse_region_local_state(value)
         if region.id != region_id:
-            raise CorruptionError(f"the record describes Region {region.id} instead")
+            raise CorruptionError(
+                f"the record describes Region {region.id}, but is stored under another Region's key"
+            )
     except CorruptionError as e:
         raise corrupt_record_error(region_id, e) from None
     return state, region

@@ -56,10 +56,10 @@ def load(path: Path) -> list[Region]:
 
 
 def parse(text: bytes | str, source: str) -> list[Region]:
-    """Return the Regions in PD's JSON, in the original order and including duplicates.
+    """Parse PD's JSON list of Regions, and return them in their original order, with duplicates.
 
-    Raise RegionMapError, naming `source`, the Region (by ID, or by index from 0 if it has no ID)
-    and the invalid field.
+    Raise RegionMapError for invalid input. Its message names `source`, the Region and the invalid
+    field.
     """
     return _read([text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text], source)
 
@@ -183,9 +183,7 @@ class _Peer(msgspec.Struct, gc=False):
     is_learner: bool | None = None
 
     def flags(self) -> int:
-        """Return one byte with the peer's role number, plus the bit 0x80 if the
-        peer is a witness.
-        """
+        """Pack the peer's role and whether it is a witness into one byte."""
         role = self.role if self.role_name is None else self.role_name
         # Older PD versions have no roles, only a learner flag.
         flags = bool(self.is_learner) if role is None else _FLAGS[role]

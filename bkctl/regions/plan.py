@@ -26,17 +26,14 @@ _BATCH = 1024
 class BackupRange(msgspec.Struct, frozen=True, gc=False):
     """The key range [start, end) of one Region that a backup reads.
 
-    `start_key` and `end_key` are encoded keys, as in the Region map; an empty key means unbounded.
-    `RegionWalker.forward` has checked that they can be decoded.
+    `start_key` and `end_key` are encoded as in the Region map, and are known to be decodable. An
+    empty key means unbounded. `view` is the index of the store to read from, if there are several.
+    `as_of` identifies the state of the replica that is read, and may be empty.
 
-    `takes_all` makes an incremental backup read the range in full, because the backup chain does
-    not cover it. `is_compared` makes it compare the range with the backup chain, because timestamps
-    do not show what changed (`bkctl.mvcc.scan.changed_scan`).
-
-    `view` is the index of the store to read from, if there are several. `as_of` identifies the
-    replica state that is read, where that matters (`bkctl.backup.finalize.recovery_point`,
-    `bkctl.backup.parts.state`). `content` is the hash of the range's RawKV data in the backup chain
-    (`bkctl.backup.incremental.content_digests`), or empty if unknown.
+    The other fields apply to incremental backups. `takes_all` means that the backup chain does not
+    cover the range, so it is read in full. `is_compared` means that timestamps do not show what
+    changed, so the range is compared with the chain. `content` is the hash of the range's RawKV
+    data in the chain, or empty if unknown.
     """
 
     region: Region
@@ -86,10 +83,12 @@ class Plan(Struct, frozen=True):
 class RegionWalker:
     """An iterator over the Regions in a key range that this store backs up, in key order.
 
-    A Region is included unless its leader is on another store. If the leader is unknown, it is
-    included unless it lists peers and this store has none with data. If `store_id` is None, all
-    Regions are included. `start_key` and `end_key` are raw user keys, and an empty key means
-    unbounded. An empty range raises UsageError.
+    The store backs up the Regions that it leads. It also backs up a Region with an unknown leader,
+    unless the Region's peer list shows that the store has no data for it. If `store_id` is None,
+    all Regions are included.
+
+    `start_key` and `end_key` are raw user keys, and an empty key means unbounded. An empty range
+    raises UsageError.
     """
 
     def __init__(

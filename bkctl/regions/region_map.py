@@ -25,7 +25,10 @@ Origin = Literal["pd", "store", "none"]
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A skipped Region and the reason; `keys` are its encoded boundaries, if known."""
+    """A Region that a backup does not read, with the reason.
+
+    `keys` are the Region's encoded start and end keys, if they are known.
+    """
 
     region_id: Count
     reason: str
@@ -88,7 +91,7 @@ class RegionMap:
         return tuple(dropped.skipped for dropped in self.dropped)
 
     def seek(self, encoded_key: bytes) -> Iterator[Region]:
-        """Return the Regions that end after a key, in key order."""
+        """Return the Region that contains a key, if any, and all Regions after it, in key order."""
         numbers = range(self._position(encoded_key), len(self.regions))
         return map(self.regions.__getitem__, numbers)
 

@@ -46,10 +46,11 @@ class Renewed(Struct, frozen=True):
 
 
 def renew(region_map: RegionMap, records: Iterable[tuple[bytes, bytes]], store_id: int) -> Renewed:
-    """Replace stale Regions that the store leads by the store's own records, where that is safe.
+    """Update stale Regions in a Region map from the store's own Region records.
 
-    `records` are the key-value pairs of the store's `raft` column family, after Raft log replay. If
-    any record is corrupt, the map is returned unchanged.
+    Only Regions that the store leads are updated, and only where that is safe. `records` are the
+    key-value pairs of the store's `raft` column family, after Raft log replay. If any record is
+    corrupt, the map is returned unchanged.
     """
     values = {
         region_id: value
@@ -114,8 +115,9 @@ def _results_from_splits_and_merges(
     old: Mapping[int, Region],
     tombstones: Sequence[Region],
 ) -> bool:
-    """Return whether a record results only from splits and merges of Regions
-    that this store led.
+    """Return whether splits and merges alone explain how a store's Region differs from the map.
+
+    All Regions involved must have been led by this store.
     """
     if not mapped or any(each.id not in old for each in mapped):
         return False

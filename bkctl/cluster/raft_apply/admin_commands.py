@@ -64,7 +64,10 @@ def change_peer_v2(replica: Replica, request: _Admin) -> None:
     else:
         left = [peer for peer in region.peers if peer.role in _JOINT]
         if not left:
-            raise ContradictionError("leaves a joint state that the Region is not in")
+            raise ContradictionError(
+                "the command leaves a joint state (Raft joint consensus), but the Region is "
+                "not in one"
+            )
         for peer in left:
             is_incoming = peer.role == metapb_pb2.IncomingVoter
             peer.role = metapb_pb2.Voter if is_incoming else metapb_pb2.Learner
@@ -78,7 +81,10 @@ def _change_one(
     peer, kind = change.peer, change.change_type
     known = _find_peer(region, peer.store_id)
     if known is not None and known.role in _JOINT:
-        raise ContradictionError("changes peers while the Region is in a joint state")
+        raise ContradictionError(
+            "the command changes peers while an earlier membership change of the Region is "
+            "unfinished"
+        )
     incoming = metapb_pb2.IncomingVoter if enters_joint else metapb_pb2.Voter
     demoting = metapb_pb2.DemotingVoter if enters_joint else metapb_pb2.Learner
     if kind == eraftpb_pb2.RemoveNode:
@@ -167,11 +173,15 @@ def _check_split(requests: list[raft_cmdpb_pb2.SplitRequest], region: metapb_pb2
 
 
 def prepare_merge(replica: Replica, request: _Admin, index: int) -> None:
-    """Apply PrepareMerge to the source Region, which accepts no writes from then on."""
+    """Apply a PrepareMerge Raft command to the Region that will be merged into another.
+
+    The Region accepts no writes from then on.
+    """
     prepare = request.prepare_merge
     if prepare.min_index <= replica.apply_state.truncated_state.index:
         raise ContradictionError(
-            "starts a merge that needs Raft log entries that are already compacted"
+            "the command starts a Region merge that needs Raft log entries that are already "
+            "compacted"
         )
     region = copy_region(replica.region)
     _bump_epoch(region, version=1, conf_ver=1)
@@ -183,11 +193,15 @@ def prepare_merge(replica: Replica, request: _Admin, index: int) -> None:
 def commit_merge(
     replica: Replica, source: Replica, merge: raft_cmdpb_pb2.CommitMergeRequest
 ) -> None:
-    """Apply CommitMerge to the target Region, after the source has applied the required entries."""
+    """Apply a CommitMerge Raft command, which merges the Region `source` into `replica`.
+
+    The source Region must already have applied its Raft log up to the merge.
+    """
     expected_source = merge.source
     if source.state != MERGING or source.region != expected_source:
         raise ContradictionError(
-            f"merges Region {expected_source.id}, which is not ready for the merge on this store"
+            f"the command merges Region {expected_source.id}, which is not ready for the merge on "
+            "this store"
         )
     region = copy_region(replica.region)
     region.region_epoch.version = max(
@@ -209,14 +223,14 @@ def rollback_merge(replica: Replica, request: _Admin) -> None:
     merge_state = replica.merge_state
     commit_index = request.rollback_merge.commit
     if replica.state != MERGING or merge_state is None or merge_state.commit != commit_index:
-        raise ContradictionError("rolls back a merge that the Region is not in")
+        raise ContradictionError("the command rolls back a merge that the Region is not in")
     region = copy_region(replica.region)
     _bump_epoch(region, version=1)
     replica.become(region)
 
 
 def flashback(replica: Replica, request: _Admin) -> None:
-    """Apply the start or the end of a flashback."""
+    """Apply a Raft command that puts a Region into the flashback state or takes it out again."""
     region = copy_region(replica.region)
     region.is_in_flashback = request.cmd_type == raft_cmdpb_pb2.PrepareFlashback
     region.flashback_start_ts = request.prepare_flashback.start_ts if region.is_in_flashback else 0
@@ -224,7 +238,7 @@ def flashback(replica: Replica, request: _Admin) -> None:
 
 
 def switch_witnesses(replica: Replica, request: _Admin) -> None:
-    """Switch peers to or from the witness role; a former witness then waits for its data."""
+    """Apply a Raft command that turns peers into witnesses (replicas without data) or back."""
     _require(request, "switch_witnesses")
     region = copy_region(replica.region)
     own = replica.peer
@@ -259,13 +273,13 @@ def compact_log(replica: Replica, request: _Admin) -> None:
 
 def _require(request: _Admin, field: str) -> None:
     if not request.HasField(field):
-        raise ContradictionError(f"has no {field} field, which its type requires")
+        raise ContradictionError(f"the command has no {field} field, which its type requires")
 
 
 def _bump_epoch(region: metapb_pb2.Region, version: int = 0, conf_ver: int = 0) -> None:
     """Increase a Region's epoch; raise ContradictionError if it overflows 64 bits."""
     epoch = region.region_epoch
     if epoch.version + version > _MAX or epoch.conf_ver + conf_ver > _MAX:
-        raise ContradictionError("makes the Region's epoch overflow 64 bits")
+        raise ContradictionError("the command makes the Region's epoch overflow 64 bits")
     epoch.version += version
     epoch.conf_ver += conf_ver

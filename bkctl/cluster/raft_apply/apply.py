@@ -41,9 +41,11 @@ class ApplyProgress(Struct):
     """The progress of applying one Region's Raft log to the KV store.
 
     `log_position` holds the replica's initial Raft indexes, or None if there was no log to apply.
-    `trouble` is the error that prevented required entries from being applied. Entries up to index
-    `agreed` are known to match those in a Region merge command. `through` is the timestamp up to
-    which the unapplied entries contain no writes.
+    `trouble` is the error that stopped the replay, if any.
+
+    A merge command carries copies of its source Region's entries. `agreed` is the index up to which
+    these copies are known to match. `through` is the timestamp up to which the replica has all
+    writes, even without its unapplied entries.
     """
 
     replica: Replica
@@ -89,10 +91,11 @@ class Applier:
         passes: Sequence[ApplyLimit],
         find_sst: FindSst,
     ) -> None:
-        """Prepare to apply `log` to `kv` in `passes`, each of which covers all Regions.
+        """Prepare to apply the Raft log `log` to the KV store `kv`.
 
-        Entries that are not known to be committed belong in a later pass than committed ones,
-        because committed merges determine which of them are valid.
+        Each element of `passes` is one round over all Regions, and determines how far their logs
+        are applied. Apply committed entries in an earlier round than the rest, because a committed
+        merge can invalidate uncommitted entries.
         """
         self._log, self._replicas = log, replicas
         self._how_far, *self._later_passes = passes
@@ -185,10 +188,10 @@ class Applier:
         return self._continue_apply(progress)
 
     def _continue_apply(self, progress: ApplyProgress, merge: _Merge | None = None) -> _Steps:
-        """Apply a Region's Raft log entries up to the limit of the current pass.
+        """Apply a Region's Raft log entries as far as the current round over all Regions allows.
 
-        If `merge` is passed, the Region is a merge source, and is applied up to the merge's commit
-        index instead.
+        If `merge` is passed, the Region is about to be merged into another. Its log is then applied
+        up to the merge's commit index instead.
         """
         if progress.trouble is not None or progress.log_position is None:
             return
@@ -252,7 +255,7 @@ class Applier:
         except RejectedError:
             pass  # every other replica skips the command too
         except ContradictionError as e:
-            raise _entry_error(replica, entry, f"the command {e}") from None
+            raise _entry_error(replica, entry, str(e)) from None
         except CorruptionError as e:
             raise _entry_error(replica, entry, str(e)) from None
         progress.took(entry)
@@ -313,16 +316,16 @@ class Applier:
         try:
             admin.commit_merge(replica, source.replica, merge)
         except ContradictionError as e:
-            raise _entry_error(replica, entry, f"the command {e}") from None
+            raise _entry_error(replica, entry, str(e)) from None
         progress.took(entry)
 
     def _catch_up(
         self, progress: ApplyProgress, log_position: LogPosition, merge: _Merge
     ) -> _Steps:
-        """Apply a merge source's entries up to the merge's commit index.
+        """Bring the source Region of a merge up to date, by applying its Raft log up to the merge.
 
-        The entries that the merge carries take precedence over the source's own log, except for
-        those known to be committed, which are identical.
+        The merge command carries copies of the source's last entries. These copies take precedence
+        over uncommitted entries in the source's own log.
         """
         replica, carried = progress.replica, merge.entries
         if carried:

@@ -80,9 +80,10 @@ class ReadLog(Struct, frozen=True):
 class ApplyLog(Struct, frozen=True):
     """A request to the Raft log subprocess to apply log entries to the store snapshot.
 
-    Regions in `decided` are applied to the end of their logs, and `mode` sets the limit for all
-    others. `decided` maps a Region ID to the conf_ver at which its replica was selected. The
-    selection expires once a log entry increases conf_ver.
+    `mode` determines how far each Region's log is applied. The exception is the Regions in
+    `decided`, for which this store's replica was selected. Their logs are applied to the end, or
+    until the Region's membership changes. `decided` maps each Region ID to its conf_ver at the time
+    of selection.
     """
 
     mode: RaftLogMode
@@ -103,7 +104,7 @@ class Applying:
         self._memory: PrivateFolder | None = None
 
     def __call__(self, request: PinLog | ReadLog | ApplyLog | Finish) -> Iterator[Any]:
-        """Handle one request, and yield its answers."""
+        """Handle one request from the parent process, and yield the replies."""
         if isinstance(request, PinLog):
             self._pinned = self._pin(request)
         elif isinstance(request, ReadLog):
@@ -270,11 +271,10 @@ def _ident(kv: KvStore, request: ReadLog) -> StoreIdent:
 
 
 def _restored_ident(kv: KvStore, request: ReadLog) -> StoreIdent:
-    """Rebuild a lost StoreIdent record from the store's Regions; the cluster ID cannot be
-    recovered.
+    """Rebuild a store's lost identity record (StoreIdent) from its Region records.
 
-    The store is the one on which every Region has a peer. Raise CorruptionError if that is
-    ambiguous and no store ID was specified.
+    The store ID is that of the only store on which every Region has a peer. Raise CorruptionError
+    if that is ambiguous and no store ID was specified. The cluster ID cannot be recovered.
     """
     replicas = (each for each in Replicas(kv, 0).at_first() if each.state != TOMBSTONE)
     stores = ({peer.store_id for peer in replica.region.peers} for replica in replicas)

@@ -12,7 +12,10 @@ from typing import Protocol
 
 
 class KvStore(Protocol):
-    """The KV store that a Raft log is applied to; methods raise CorruptionError or StorageError."""
+    """The interface of the key-value store to which Raft log entries are applied.
+
+    Its methods may raise CorruptionError or StorageError.
+    """
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
         """Write a key-value pair."""

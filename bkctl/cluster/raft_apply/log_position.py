@@ -16,9 +16,10 @@ from bkctl.errors import CorruptionError
 
 
 class LogPosition(Struct, frozen=True):
-    """The Raft indexes and terms of one replica; `commit` is the last index known to be committed.
+    """The Raft indexes and terms that show how far one replica's log is written and applied.
 
-    `last_term` is the last entry's term and `term` the peer's current term; both are 0 if unknown.
+    `commit` is the last index known to be committed. `last_term` is the term of the last entry, and
+    `term` is the peer's current term. A term is 0 if it is unknown.
     """
 
     applied: int

@@ -31,7 +31,7 @@ class RaftReplayer(Replayer):
     """Replays a store's WAL and Raft log into its snapshot, and records each replica's status.
 
     `place` is the Raft log's location, or None if the Raft log is absent or ignored. If `is_led` is
-    set, the caller controls the replay. It calls `read`, then `apply` any number of times, then
+    set, the caller controls the replay: it calls `read`, then `apply` any number of times, then
     `finish`.
     """
 
@@ -57,7 +57,7 @@ class RaftReplayer(Replayer):
         self.replica_statuses: tuple[ReplicaStatus, ...] = ()
 
     def start(self, layout: StoreLayout) -> None:
-        """Locate the Raft log and start the subprocess.
+        """Locate the store's Raft log, and start the subprocess that will apply it.
 
         Raise SourceError if there are two Raft logs, or none at the specified location.
         """
@@ -90,9 +90,10 @@ class RaftReplayer(Replayer):
         self.finish()
 
     def read(self) -> tuple[StoreIdent, tuple[ReplicaStatus, ...]]:
-        """Replay the WAL and read the Raft log; return the store's identity and replica statuses.
+        """Replay the WAL, read the Raft log, and return the store's identity and replica statuses.
 
-        Requires a Raft log (`place`), and `folder` set to the snapshot's `replaying` directory.
+        The store must have a Raft log. Before calling this, set `folder` to the directory of the
+        store snapshot that is being replayed.
         """
         ident, *batches = self._read(tells=True)
         return ident, tuple(chain.from_iterable(batches))

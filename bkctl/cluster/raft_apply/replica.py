@@ -38,14 +38,11 @@ _FLASHBACKS = (raft_cmdpb_pb2.PrepareFlashback, raft_cmdpb_pb2.FinishFlashback)
 
 
 class RejectedError(Exception):
-    """A command that TiKV skips without any effect; the message gives the reason."""
+    """Raised for a Raft command that TiKV would skip without any effect."""
 
 
 class ContradictionError(Exception):
-    """Raised for a Raft command that contradicts the Region's state and would crash TiKV.
-
-    The message has no subject, because the caller puts "the command" before it.
-    """
+    """Raised for a Raft command that contradicts the Region's state and would crash TiKV."""
 
 
 class Replica(Struct):
@@ -150,7 +147,7 @@ class Replica(Struct):
         state: int = NORMAL,
         merge_state: raft_serverpb_pb2.MergeState | None = None,
     ) -> None:
-        """Replace the replica's Region and state with the result of a command."""
+        """Update the replica's Region metadata and peer state after a Raft admin command."""
         self.region, self.state, self.merge_state = region, state, merge_state
         self.is_changed = True
 

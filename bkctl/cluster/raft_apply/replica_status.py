@@ -35,19 +35,19 @@ _JOINT = (metapb_pb2.IncomingVoter, metapb_pb2.DemotingVoter)
 class ReplicaStatus(Struct, frozen=True):
     """The status of one replica: its Region, its role, and how far its Raft log was applied.
 
-    `applied` is the KV store's original applied index, and `applied_to` the index after bkctl
-    applied `entries` entries of `size` bytes. `last_term` and `term` (the peer's current term) are
-    0 if unknown. `trouble` is the reason why the Region cannot be read. Keys are encoded, without
-    the `z` prefix.
-
-    `voters` are the IDs of the voting stores. In a joint state they are the incoming voters, and
-    `outgoing` the previous ones. `peer_ids` are (store ID, peer ID) pairs. `state` is `absent` for
-    a Region that exists only in the Raft log. `merge_target` is the ID and epoch version of the
-    merge's target Region when the merge was prepared; for a tombstone, it is the Region that
-    absorbed this one.
-
-    `through` is the TSO up to which the unapplied entries contain no writes: 0 if unknown, and None
-    if they contain none at all.
+    - `state` is `absent` for a Region that exists only in the Raft log.
+    - `start_key` and `end_key` are encoded, without the `z` prefix.
+    - `voters` are the IDs of the voting stores. During a joint membership change, they are the
+      new voters, and `outgoing` are the previous ones.
+    - `applied` and `applied_to` are the applied Raft index before and after bkctl's replay.
+    - `entries` and `size` are the number and the total bytes of the replayed entries.
+    - `last_term` and `term` (the peer's current term) are 0 if unknown.
+    - `trouble` is the reason why the Region cannot be read.
+    - `peer_ids` are (store ID, peer ID) pairs.
+    - `merge_target` is the ID and epoch version of the Region that this one is being, or was,
+      merged into.
+    - `through` is the TSO up to which the unapplied entries contain no writes. It is 0 if unknown,
+      and None if they contain no writes at all.
     """
 
     region_id: Count

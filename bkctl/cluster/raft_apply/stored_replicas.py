@@ -51,9 +51,9 @@ class Replicas:
     """The replicas recorded in a KV store, plus those that splits create during the replay."""
 
     def __init__(self, kv: KvStore, store_id: int) -> None:
-        """Read the list of replicas; raise CorruptionError for a corrupt record.
+        """Read which Regions the KV store has replicas of, and the applied Raft index of each.
 
-        `applied` maps each Region ID to its applied index.
+        Raise CorruptionError for a corrupt record.
         """
         self._kv, self._store_id = kv, store_id
         self.applied = {
@@ -95,7 +95,7 @@ class Replicas:
         self._fresh.append(replica)
 
     def made(self) -> list[Replica]:
-        """Return the replicas added since the last call."""
+        """Return the replicas that Region splits have created since the last call."""
         fresh, self._fresh = self._fresh, []
         return fresh
 
@@ -124,7 +124,10 @@ class Replicas:
         try:
             record = parse(raft_serverpb_pb2.RegionLocalState, state)
             if record.region.id != region_id:
-                raise CorruptionError(f"the record describes Region {record.region.id} instead")
+                raise CorruptionError(
+                    f"the record describes Region {record.region.id}, but is stored under "
+                    "another Region's key"
+                )
         except CorruptionError as e:
             raise corrupt_record_error(region_id, e) from None
         replica = Replica(record.region, self._store_id, record.state)

@@ -35,10 +35,10 @@ _HARMLESS = frozenset(
 
 
 def complete_through(log: RaftLog, region_id: int, first: int, last: int) -> int | None:
-    """Return the timestamp up to which the Raft entries `first` to `last` contain no writes.
+    """Return the timestamp up to which a replica has all writes, despite unapplied Raft entries.
 
-    A replica that has not applied these entries is still complete up to that timestamp. Return None
-    if the entries contain no writes at all, and 0 if the timestamp cannot be determined.
+    The unapplied entries are those from index `first` to `last`. Return None if they contain no
+    writes at all, and 0 if the timestamp cannot be determined.
     """
     if last - first >= _MAX_ENTRIES:
         return 0

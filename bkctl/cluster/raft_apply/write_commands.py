@@ -35,11 +35,11 @@ class Writer:
         self._kv, self._find_sst = kv, find_sst
 
     def execute(self, replica: Replica, requests: Iterable[raft_cmdpb_pb2.Request]) -> None:
-        """Execute one command's requests.
+        """Apply the write requests of one Raft command to the KV store.
 
-        Raise RejectedError if a request does not match the Region, ContradictionError if an SST
-        file to ingest is missing, and CorruptionError for a corrupt SST file or a missing column
-        family.
+        Raise RejectedError if a request does not match the Region. Raise ContradictionError if an
+        SST file to ingest is missing. Raise CorruptionError for a corrupt SST file or a missing
+        column family.
         """
         region = replica.region
         start, end = region.start_key, region.end_key
@@ -103,7 +103,8 @@ class Writer:
                 self._kv.ingest(sst.cf_name, path, name)
                 return
         raise ContradictionError(
-            f"ingests import/{stem}_2.sst, which no longer exists; back up another replica"
+            f"the command ingests import/{stem}_2.sst, which no longer exists; back up another "
+            "replica"
         )
 
 

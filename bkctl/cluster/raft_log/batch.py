@@ -53,11 +53,14 @@ ENTRIES, CLEAN, COMPACT, PUT, DELETE = range(5)
 
 
 class Item(NamedTuple):
-    """One item of a log batch; fields that its `kind` does not use are 0 or empty.
+    """One operation on a Region, as recorded in a Raft Engine log batch.
 
-    ENTRIES adds `entry_count` entries from `log_index` on, with their end offsets in `value`.
-    COMPACT drops entries below `log_index`, CLEAN drops the Region, PUT sets `key` to `value`, and
-    DELETE removes `key`.
+    `kind` determines which fields are used:
+
+    - ENTRIES adds `entry_count` Raft entries from `log_index` on. `value` has their end offsets.
+    - COMPACT drops the Raft entries below `log_index`.
+    - CLEAN drops all data of the Region.
+    - PUT sets `key` to `value`, and DELETE removes `key`.
     """
 
     kind: int
@@ -230,8 +233,8 @@ def read_spans(items: Iterable[Item], region_id: int, plain_size: int) -> list[B
             bounds.append(end)
         if sorted(bounds) != bounds or end > plain_size:
             raise CorruptionError(
-                f"the entries of Region {region_id} have invalid offsets {bounds[:9]}… in a log "
-                f"batch of {plain_size} bytes"
+                f"the Raft log batch is corrupt: the entries of Region {region_id} have invalid "
+                f"offsets {bounds[:9]}… in a log batch of {plain_size} bytes"
             )
         spans.append(BatchSpan(item.log_index, array("Q", bounds)))
     return spans
@@ -255,7 +258,8 @@ def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
     size = int.from_bytes(entries[:_LZ4_SIZE], "little")
     if size > min(_MAX_PLAIN, _LZ4_RATIO * len(entries)):
         raise CorruptionError(
-            f"the Raft log batch's LZ4 block declares {size} bytes, more than it can hold"
+            f"the Raft log batch cannot be decompressed: its LZ4 block declares {size} bytes, "
+            "more than it can hold"
         )
     try:
         plain: bytes = lz4.block.decompress(entries[_LZ4_SIZE:], uncompressed_size=size)
@@ -265,7 +269,8 @@ def plain_entries(stored: memoryview, header: BatchHeader) -> bytes:
         ) from None
     if len(plain) != size:
         raise CorruptionError(
-            f"the Raft log batch's LZ4 block declares {size} bytes and holds {len(plain)}"
+            f"the Raft log batch decompresses to the wrong size: its LZ4 block declares {size} "
+            f"bytes and holds {len(plain)}"
         )
     return plain
 

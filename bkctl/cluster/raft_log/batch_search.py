@@ -42,9 +42,10 @@ _WORK_PER_BYTE = 4
 
 
 def find_batch(file: LogFile, start: int) -> int | None:
-    """Return the offset of the first valid batch at or after `start`, or None.
+    """Search a Raft Engine file for the first valid log batch at or after the offset `start`.
 
-    If there are too many candidates to check, a batch is assumed to exist.
+    Return the batch's offset, or None if there is none. If too many offsets look like the start of
+    a batch to check them all, assume that a batch exists.
     """
     signatures = (0, file.id.number & _MASK)
     work = _SPARE_WORK + _WORK_PER_BYTE * (file.size - start)
@@ -91,7 +92,7 @@ def _has_plausible_items(file: LogFile, start: int, size: int) -> bool:
 
 
 class _NoItemError(Exception):
-    """The bytes are not a valid item."""
+    """Raised if the bytes being probed are not a valid item of a Raft Engine log batch."""
 
 
 def _skip_item(begin: bytes, pos: int, last_end: int) -> tuple[int, int]:
@@ -138,10 +139,10 @@ def _varint(data: bytes, pos: int) -> tuple[int, int]:
 
 
 def checksum(file: LogFile, start: int, end: int) -> int:
-    """Compute the CRC-32 of a section of a Raft Engine file, XORed with its stored checksum.
+    """Check the bytes `[start, end)` of a Raft Engine file against the CRC-32 that they end with.
 
-    The section is `[start, end)`, and its last four bytes are the stored checksum. For intact data,
-    the result is 0 or the file's signature, which Raft Engine XORs into item checksums.
+    Return the computed checksum XORed with the stored one. For intact data, the result is 0, or the
+    per-file value (signature) that Raft Engine XORs into some checksums.
     """
     crc = 0
     stored_at = end - CHECKSUM_SIZE

@@ -44,7 +44,10 @@ _ITEM_BYTES = 300
 
 
 class RaftEngineLog(RaftLog):
-    """An indexed Raft Engine log, usable until its PinnedRaftEngine is closed."""
+    """A Raft log in Raft Engine's format, with an in-memory index of each Region's entries.
+
+    It is usable until the PinnedRaftEngine that returned it is closed.
+    """
 
     def __init__(
         self, path: Path, tables: dict[int, RegionTable], blocks: BatchBlocks, notes: Sequence[str]
@@ -96,11 +99,13 @@ class PinnedRaftEngine:
         point_in_time: bool = False,
         open_file: OpenFile = PlainFile,
     ) -> None:
-        """Open the files in `folders`: the log's directory and its spill directory, if any.
+        """Open the files of a Raft Engine log, so that they can be read later.
 
-        For a running store, `copy_to` is a directory for a private copy of the batches that are
-        still needed after the scan. `point_in_time` keeps the data before corruption in the newest
-        file. Raise SourceError if the files are unreadable, and CorruptionError if there are none.
+        `folders` are the log's directory and its spill directory, if any. If the store is running,
+        the needed log batches are copied to the directory `copy_to`. With `point_in_time`,
+        corruption in the newest file is treated as the end of the log.
+
+        Raise SourceError if the files are unreadable, and CorruptionError if there are none.
         """
         self._folders, self._open_file = folders, open_file
         self._copy_to, self._point_in_time = copy_to, point_in_time
@@ -121,11 +126,11 @@ class PinnedRaftEngine:
             self._copy = None
 
     def read(self, keep_from: Mapping[int, int]) -> RaftEngineLog:
-        """Scan all files and return the indexed log.
+        """Scan all Raft Engine files, and return the Raft log that they contain.
 
-        For a Region in `keep_from`, entries before that index are kept only if they share a batch
-        with the newest entry. If the running store has overwritten files, all are opened again, and
-        the log reflects a later time.
+        `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
+        dropped. If a running store overwrites a file during the scan, the scan restarts with the
+        current files.
         """
         for _ in range(_ATTEMPTS):
             log = self._try_read(keep_from)
@@ -214,11 +219,10 @@ UNSIGNED = 0
 
 
 def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: Path) -> LogFile:
-    """Copy the Raft log batches that the Region indexes `tables` refer to into a temporary file.
+    """Copy the needed Raft log batches to a temporary file in `folder`, and return its reader.
 
-    The indexes are updated to point into the returned copy. Its checksums include no file
-    signature. The file is already unlinked from `folder`, so it disappears when its reader is
-    closed.
+    The needed batches are those that the per-Region indexes `tables` refer to. These indexes are
+    updated to point into the copy. The file disappears when its reader is closed.
 
     Raise StorageError if the file cannot be written, and CorruptionError if a batch is no longer
     valid.
@@ -249,7 +253,7 @@ def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: P
 
 
 class Block:
-    """The entries of one log batch: their uncompressed data, and the items with their offsets."""
+    """One decompressed Raft Engine log batch, from which individual Raft entries can be read."""
 
     def __init__(self, plain: bytes, items: list[Item]) -> None:
         self._plain, self._items = plain, items

@@ -43,7 +43,7 @@ class _MalformedBatchError(CorruptionError):
 
 
 class FoundBatch(NamedTuple):
-    """A log batch's byte offset in its file, and its items."""
+    """A log batch that was found in a Raft Engine file, with its byte offset and its operations."""
 
     offset: int
     items: list[Item]
@@ -64,10 +64,10 @@ class Walk:
         until: int | None = None,
         point_in_time: bool = False,
     ) -> None:
-        """Prepare to read `file`; `is_newest` says whether it is the newest of its queue.
+        """Prepare to iterate over the log batches of a Raft Engine file, up to the offset `until`.
 
-        Iteration stops at the first valid batch at or after `until`. With `point_in_time`,
-        corruption in the newest file ends the iteration; other corruption raises CorruptionError.
+        Corruption normally raises CorruptionError. If both `is_newest` (the file is the last of its
+        sequence) and `point_in_time` are set, corruption ends the iteration instead.
         """
         self._file, self._is_newest, self._until = file, is_newest, until
         self._point_in_time = point_in_time
@@ -146,9 +146,6 @@ class Walk:
         return size, _items(bytes(stored[header.items_at : size - CHECKSUM_SIZE]))
 
     def _large_batch(self, pos: int, header: BatchHeader) -> list[Item]:
-        """Return the items of a batch larger than the read window, verifying
-        checksums in chunks.
-        """
         file = self._file
         items_at, end = pos + header.items_at, pos + header.size
         if checksum(file, items_at, end) != self.signature:
@@ -158,9 +155,6 @@ class Walk:
         return _items(file.read_at(items_at, header.size - header.items_at - CHECKSUM_SIZE))
 
     def _bytes(self, pos: int, size: int) -> memoryview:
-        """Return `size` bytes at `pos` through the read-ahead window; fewer only at the end of
-        file.
-        """
         start = pos - self._window_at
         if not 0 <= start <= start + size <= len(self._window):
             self._window = self._file.read_at(pos, max(size, _WINDOW))

@@ -97,8 +97,9 @@ class _Settings:
             ) from None
 
     def path(self, section: str, name: str) -> Path | None:
-        """Return a configured path, relocated to the actual data directory, or
-        None if it is unset.
+        """Return a path from TiKV's saved configuration, or None if it is not set.
+
+        The path is adjusted if the data directory has been moved.
         """
         configured = self._text(section, name)
         return None if configured is None else self._relocate(Path(configured))
@@ -113,7 +114,11 @@ class _Settings:
         return self._candidates(self.path("raftstore", "raftdb-path"), [self._data_dir / "raft"])
 
     def migration_source(self) -> Path | None:
-        """Return the path of the valid Raft log during a migration between engines, or None."""
+        """Return the path of the Raft log to use if TiKV was migrating it to another storage
+        engine.
+
+        Return None if no migration was in progress.
+        """
         try:
             configured = (self._data_dir / _MARKER).read_text("utf-8")
         except (OSError, ValueError):

@@ -24,7 +24,10 @@ _SIMPLE_WRITE = 0  # the first byte of the compact write format of partitioned-r
 
 
 class StoreKey(Enum):
-    """The keys of store-level records in a Raft log: (key in Raft Engine, key in RocksDB)."""
+    """The keys under which a Raft log stores records about the store as a whole.
+
+    Each value is a pair: the key in Raft Engine, and the key in RocksDB.
+    """
 
     IDENT = (b"\x01", b"\x01\x01")
     RECOVER_STATE = (b"\x05", b"\x01\x03")
@@ -120,11 +123,11 @@ class PinnedRaftLog(Protocol):
         """Close the files and the log that was read from them; may be called twice."""
 
     def read(self, keep_from: Mapping[int, int]) -> RaftLog:
-        """Read the log, which stays open as long as this object; call this only once.
+        """Read the open files and return the Raft log. Call this only once.
 
-        For a Region in `keep_from`, entries from that index on are kept, and earlier ones may be
-        dropped. For a running store this includes entries compacted since, because the KV store
-        snapshot is older. For other Regions, all uncompacted entries are kept.
+        `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
+        dropped. Needed entries are kept even if a running store has compacted them since the KV
+        store snapshot. For other Regions, all uncompacted entries are kept.
 
         Raise CorruptionError for corrupt data, SourceError if the files are unreadable or change
         too fast, and StorageError if temporary files cannot be written.

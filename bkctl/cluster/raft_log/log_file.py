@@ -49,7 +49,10 @@ class FileId(Struct, frozen=True, order=True):
 
 
 class FileFormat(Struct, frozen=True):
-    """The fields of a file header; `start` is the byte offset of the first batch."""
+    """The format of a Raft Engine file, as declared in its header.
+
+    `start` is the byte offset of the first log batch.
+    """
 
     version: int
     alignment: int
@@ -65,7 +68,7 @@ class FileFormat(Struct, frozen=True):
 
 
 class LogFileReader(Protocol):
-    """An open file; it stays readable when the store removes or renames it."""
+    """A reader of one Raft Engine file, which keeps working if TiKV removes or renames the file."""
 
     def read_at(self, offset: int, size: int) -> bytes:
         """Read `size` bytes at `offset`, or fewer at the end of the file; may raise OSError."""

@@ -79,7 +79,7 @@ class RegionTable:
         self.starts, self.places = array("Q"), array("Q")
 
     def trim(self) -> None:
-        """Free the slots in `starts` and `places` that belong to dropped Raft entries."""
+        """Free the memory that this index still uses for dropped Raft entries."""
         del self.starts[: self._gone], self.places[: self._gone]
         self._gone = 0
 
@@ -143,7 +143,10 @@ class RegionTable:
         return None if self._values is None else self._values.get(key)
 
     def overlay(self, newer: RegionTable) -> None:
-        """Apply the append queue's index, `newer`, on top of this index of the rewrite queue."""
+        """Merge a newer index of the same Region's Raft log into this one.
+
+        This index comes from Raft Engine's rewrite queue, and `newer` from its append queue.
+        """
         if newer.first != newer.end:
             self._make_room(newer.first, hole_ok=True)
             for start, _, place in newer.runs(newer.first, newer.end):

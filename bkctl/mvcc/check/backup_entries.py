@@ -44,7 +44,10 @@ class EntryProblem(Struct, frozen=True):
 
 
 class References:
-    """A count and digest of the default CF keys that a file refers to or contains."""
+    """A running count and digest of default CF keys, for matching a pair of backup files.
+
+    The keys that a write CF file refers to must equal those that its default CF file contains.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -64,10 +67,10 @@ class References:
 
 
 class EntryChecker(Protocol):
-    """A checker of one backup file's records, which receives batches in key order.
+    """The interface for validating the records of one backup file, batch by batch in key order.
 
-    `accounting` has the totals of the valid records, as the backup format defines them.
-    `references` has the default CF keys that these records refer to or contain.
+    `accounting` holds the count, size and checksum of the valid records. `references` summarizes
+    the default CF keys that these records refer to or contain.
     """
 
     accounting: Accounting
@@ -153,7 +156,8 @@ class WriteChecker(_Checker):
         outside = (commit_ts <= np.uint64(bounds.start_ts)) | (commit_ts > np.uint64(bounds.end_ts))
         if outside.any():
             raise CorruptionError(
-                f"has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, {bounds.end_ts}]"
+                f"has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, "
+                f"{bounds.end_ts}], the backup's time range"
             )
         strings = ByteStrings.of(values)
         if not strings.lengths.all():
@@ -229,7 +233,8 @@ class RawChecker(_Checker):
         latest = np.uint64(bounds.end_ts or MAX_TS)
         if ((ts > latest) | (ts <= np.uint64(bounds.start_ts))).any():
             raise CorruptionError(
-                f"has timestamp {int(ts[0])}, outside ({bounds.start_ts}, {bounds.end_ts}]"
+                f"has timestamp {int(ts[0])}, outside ({bounds.start_ts}, {bounds.end_ts}], the "
+                "backup's time range"
             )
         tails = Tails.read(read.strings, values)
         layout = RawLayout(self._api_version, bounds.start_ts, bounds.end_ts)

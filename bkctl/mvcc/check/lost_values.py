@@ -42,10 +42,12 @@ _KeyStatuses = Iterator[tuple[bytes, bool]]
 class LostValues(Struct, frozen=True):
     """A request to find the user keys that are visible at `end_ts` but have unreadable values.
 
-    `spans` are the data key ranges to search; each holds all records of a user key or none. `gone`
-    are sorted, disjoint ranges of the default CF that are known to be lost. `db_dir` is a store
-    snapshot, and `source` the store's path for messages. With `is_raw`, all key-value pairs are
-    checked; their keys are unencoded if `has_plain_keys` is set.
+    `db_dir` is the store snapshot to search, and `source` is the store's path for messages. `spans`
+    are the key ranges to search. They must not split the versions of a user key. `gone` are the
+    sorted, disjoint key ranges of the default CF that are known to be lost.
+
+    `is_raw` means that the store holds RawKV data, and `has_plain_keys` that its keys are
+    unencoded.
     """
 
     db_dir: Path

@@ -66,7 +66,8 @@ class KeySum:
 
 
 def _columns(keys: ByteStrings) -> Iterable[U64]:
-    """Yield one array per 8-byte position in the keys, holding that word of every key.
+    """Split the keys into 8-byte words, and yield an array of all first words, all second words,
+    etc.
 
     Shorter keys are padded with zeros. For a word in a prefix that all keys share, the array has a
     single element.

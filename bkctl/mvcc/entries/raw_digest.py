@@ -19,10 +19,10 @@ _PURPOSE = b"bkctl raw pairs"
 
 
 class ContentHash:
-    """A running hash of key-value pairs; with a `key`, it cannot be computed without that key."""
+    """A running hash of a sequence of key-value pairs, optionally keyed with a secret."""
 
     def __init__(self, key: bytes = b"") -> None:
-        """Start an empty hash; `key` is at most 64 bytes long."""
+        """Start an empty hash. `key` is the secret for keyed hashing, at most 64 bytes long."""
         self._parts = [
             hashlib.blake2b(digest_size=SIZE, key=key, person=_PURPOSE) for _ in range(3)
         ]

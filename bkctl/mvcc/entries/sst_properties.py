@@ -23,7 +23,10 @@ _RECORDS_STEP = 40 << 10
 
 
 class RangePropertiesCollector:
-    """A collector for `tikv.range_index`: the cumulative size and record count at sampled keys."""
+    """Builds the SST table property `tikv.range_index`, which TiKV uses to estimate range sizes.
+
+    The property lists sampled keys, each with the size and number of the records up to that key.
+    """
 
     def __init__(self) -> None:
         self._size = self._records = 0

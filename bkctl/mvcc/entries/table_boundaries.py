@@ -32,10 +32,10 @@ _T, _UNDERSCORE, _R, _I = b"t_ri"
 
 
 def by_part(batch: EntryBatch) -> Iterator[tuple[TablePart | None, EntryBatch]]:
-    """Split a batch of entries wherever the rows of a table or the entries of an index end.
+    """Split a batch of backup entries into groups that each belong to one TiDB table or index.
 
-    Yield pairs of the table or index and its entries, in key order. The first element is None for
-    keys outside any table.
+    Yield (table or index, entries) pairs in key order. The first element is None for keys outside
+    any table.
     """
     for segment in batch.segments:
         bounds = [0, *_part_boundaries(segment.keys), len(segment)]

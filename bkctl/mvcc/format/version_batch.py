@@ -94,7 +94,7 @@ class DamagedRecordError(CorruptionError):
 
     @classmethod
     def of(cls, values: ByteStrings, row: int) -> DamagedRecordError:
-        """Create the error for one record, parsing it individually to find the cause."""
+        """Create the error for the corrupt write record at index `row` of `values`."""
         try:
             parse_write(values[row])
         except CorruptionError as e:

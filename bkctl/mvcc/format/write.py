@@ -40,9 +40,11 @@ class WriteRecord(Struct, frozen=True):
 def parse_write(value: bytes) -> WriteRecord:
     """Parse a write record; raise CorruptionError for an unknown type or a truncated field."""
     if not value:
-        raise CorruptionError("found an empty write record")
+        raise CorruptionError("the MVCC data is corrupt: found an empty write record")
     if value[0] not in WRITE_TYPES:
-        raise CorruptionError(f"found a write record of unknown type {value[:1]!r}")
+        raise CorruptionError(
+            f"the MVCC data is corrupt: found a write record of unknown type {value[:1]!r}"
+        )
     start_ts, pos = decode_uvarint(value, 1)
     short_value: bytes | None = None
     short_at, overlapped, gc_fence = -1, False, None

@@ -45,9 +45,10 @@ class RecordSource(Protocol):
 
 
 class Form(Struct, frozen=True):
-    """The format-specific operations on MVCC records, for transactional or RawKV data.
+    """The operations on MVCC records that differ between transactional and RawKV data.
 
-    `is_put` marks the records that are puts. `deletion` builds a delete record for a timestamp.
+    `is_put` returns a mask of the records that are puts. `deletion` builds a delete record for a
+    timestamp.
     """
 
     is_put: Callable[[ByteStrings], Mask]
@@ -94,9 +95,10 @@ class ChangedRecords:
     def _compare(
         self, ours: _Keys, values: ByteStrings, theirs: _Keys, deleted: dict[bytes, bytes]
     ) -> list[tuple[bytes, bytes]]:
-        """Return the changed records of one key range, in order.
+        """Return the records of one key range that differ between the store and the backup chain.
 
-        `deleted` maps user keys to the chain's delete versions.
+        `ours` and `values` come from the store, and `theirs` from the chain. `deleted` maps each
+        user key that the chain has deleted to the versioned key of that delete.
         """
         rows, others = _unmatched_rows(ours, theirs)
         shown = dict(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
@@ -130,7 +132,7 @@ class _Keys(Struct):
         return cls(ByteStrings.of(()), np.empty(0, np.uint64))
 
     def split(self, key: bytes) -> tuple[_Keys, _Keys]:
-        """Split into the keys up to and including `key`, and those after it."""
+        """Return two groups of keys: those up to and including `key`, and those after it."""
         stop, end = bisect_right(self.strings, key), len(self.strings)
         return (
             _Keys(self.strings.slice(0, stop), self.numbers[:stop]),
@@ -176,7 +178,7 @@ def _match_hashes(numbers: U64, others: U64) -> I64:
 
 
 class _StoreSide:
-    """A buffer of the store's visible records, read up to the user key `reached`."""
+    """A read buffer for the store's visible records, which are compared with the backup chain."""
 
     def __init__(self, shown: Shown, form: Form, shown_keys: KeySum) -> None:
         self._shown, self._form, self._sum = shown, form, shown_keys
@@ -202,9 +204,7 @@ class _StoreSide:
 
 
 class _ChainSide:
-    """A buffer of the backup chain's visible and deleted keys, read up to the
-    user key `reached`.
-    """
+    """A read buffer for the backup chain's keys, which are compared with the store."""
 
     def __init__(self, records: RecordSource, form: Form, shown_keys: KeySum) -> None:
         self._records, self._form, self._sum = records, form, shown_keys

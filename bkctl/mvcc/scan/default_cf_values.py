@@ -47,13 +47,17 @@ class LongValues:
         self._usual_size = 0
 
     def count_in(self, size: int) -> int:
-        """Estimate from the last fetch how many values fit in `size` bytes; 0 before any fetch."""
+        """Estimate how many default CF values fit in `size` bytes, based on the last values
+        fetched.
+
+        Return 0 if none have been fetched yet.
+        """
         return size // self._usual_size if self._usual_size else 0
 
     def fetch(self, keys: ByteStrings) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Yield (keys, values) in order, in chunks of a few MiB or of one large value.
+        """Fetch the default CF values of `keys`, and yield (keys, values) a few MiB at a time.
 
-        Raise CorruptionError for a missing key, which means a dangling write record.
+        Raise CorruptionError if a value is missing.
         """
         start, barren = 0, 0
         while start < len(keys):

@@ -139,7 +139,7 @@ def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | No
 
 
 class WithDecided:
-    """A scan of write records, merged with the records that resolved locks would produce."""
+    """A scan of the write CF that also includes the writes of committed but still locked keys."""
 
     def __init__(self, scan: RecordScan, decided: Iterable[Record]) -> None:
         """Merge a write CF scan with `decided`, the sorted write records of committed locks."""

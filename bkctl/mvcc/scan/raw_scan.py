@@ -58,7 +58,10 @@ class RawScanner:
         *,
         shows_all: bool = False,
     ) -> None:
-        """Prepare the scan; `shows_all` includes V2 keys that are older than `layout.start_ts`."""
+        """Prepare to scan the RawKV data in the key range `[lower, upper)`.
+
+        With `shows_all`, API V2 keys that were written before `layout.start_ts` are returned too.
+        """
         self._scan = database.scan_columns(family, lower, upper)
         self._layout, self._shows_all = layout, shows_all
         # V2: the last key of the previous batch, and whether one of its versions was selected.

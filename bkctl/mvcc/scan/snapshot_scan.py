@@ -75,10 +75,11 @@ class EntryScanner:
         return self.picker.newest_ts
 
     def check_locks(self, decider: Decider | None = None) -> list[DecidedLock]:
-        """Raise KeyIsLockedError for the first lock in the range that blocks a read at end_ts.
+        """Check the scanned range for transaction locks that block a read at `end_ts`.
 
-        Locks that `decider` can resolve do not block. They are returned, and values that they
-        committed by end_ts are included in the scan.
+        Return the locks that `decider` could resolve. Their values are included in the scan if they
+        were committed by `end_ts`. Raise KeyIsLockedError for the first lock that cannot be
+        resolved.
         """
         decided: list[DecidedLock] = []
         for data_key, value in self._locks():
@@ -100,7 +101,10 @@ class EntryScanner:
         return decided
 
     def count_decided(self, decider: Decider) -> None:
-        """Include in the scan the values of locks that `decider` finds committed by end_ts."""
+        """Add to the scan the values of locked keys whose transactions committed by `end_ts`.
+
+        `decider` provides the status of each transaction.
+        """
         records = committed_records(self._locks(), self._end_ts, decider)
         writes = self._database.scan("write", self._lower, self._upper)
         self._writes = WithDecided(writes, records)

@@ -118,8 +118,9 @@ class Picker:
         self.newest_ts = 0
 
     def pick(self, keys: ByteStrings, values: ByteStrings) -> EntrySegment | None:
-        """Return a batch's visible entries, or None if there are none; may
-        raise CorruptionError.
+        """Return the visible versions in a batch of write CF records, or None if there are none.
+
+        Raise CorruptionError for a corrupt record.
         """
         picked = self.look_at(keys, values)
         return picked.segment() if len(picked.rows) else None
