@@ -20,10 +20,10 @@ def answers_by_region(
     *,
     most: int,
 ) -> Iterator[tuple[Sequence[_Item], Any]]:
-    """Send `items` to TiKV in one-Region batches, and yield each batch with its response.
+    """Group `items` by Region, send each batch to TiKV, and yield the batch with its response.
 
     The items must be in key order. `make` builds the request for a batch of at most `most` items. A
-    request may be executed twice. Raise ClusterError if a Region does not respond in time.
+    retry may execute a request twice. Raise ClusterError if a Region does not respond in time.
     """
     first = 0
     deadline = stores.pd.deadline(DEADLINE_SECONDS)

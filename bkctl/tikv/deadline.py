@@ -15,7 +15,10 @@ from bkctl.errors import ClusterError
 
 
 class RetryCause(Enum):
-    """The reason for a retry. Its value is the first and the longest delay, in seconds."""
+    """The reason why a cluster request is retried, which determines the backoff.
+
+    Each value is a pair of the initial delay and the maximum delay, in seconds.
+    """
 
     MOVED = (0.002, 0.5)
     """The Region or its leader changed, so the next attempt uses newer routing information."""

@@ -40,8 +40,8 @@ _MODE_TRY_SECONDS = 5.0
 class SstPart(Struct, frozen=True):
     """An SST file that is ready to be uploaded to TiKV and ingested.
 
-    `first_key` and `last_key` are the inclusive bounds of its encoded keys. During the upload,
-    `ending` replaces the end of the file at `path`.
+    `first_key` and `last_key` are its smallest and largest encoded keys. The upload consists of the
+    file at `path`, with its last bytes replaced by `ending`.
     """
 
     path: Path
@@ -51,7 +51,7 @@ class SstPart(Struct, frozen=True):
     last_key: bytes
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the bytes to upload in chunks."""
+        """Yield the contents of the SST file in chunks for uploading."""
         left = self.ending.offset
         with self.path.open("rb") as file:
             while chunk := file.read(min(_CHUNK, left)):
@@ -170,10 +170,10 @@ class Importer:
 def import_mode(
     stores: StoreClient, start: bytes, end: bytes, warn: Callable[[str], None]
 ) -> Iterator[None]:
-    """Keep the stores in import mode for `[start, end)` within the block.
+    """Keep the TiKV stores in import mode for the keys `[start, end)` during the `with` block.
 
-    A store that cannot be switched is reported to `warn`. Import mode affects only speed, and a
-    store leaves it by itself after a timeout.
+    Import mode only speeds up ingestion, so a store that cannot be switched is just reported to
+    `warn`. A store leaves import mode by itself after a timeout.
     """
     ended = threading.Event()
     keys = import_sstpb_pb2.Range(start=stores.region_key(start), end=stores.region_key(end))
@@ -220,7 +220,10 @@ def _importing_stores(stores: StoreClient) -> Sequence[StoreInfo]:
 def _switch(
     stores: StoreClient, store: StoreInfo, request: import_service_pb2.SwitchModeRequest
 ) -> str:
-    """Switch the mode of one store, with retries. Return the error, or an empty string."""
+    """Switch one TiKV store to import mode or normal mode, with retries.
+
+    Return the error message, or "" on success.
+    """
     import grpc
 
     deadline = stores.pd.deadline(_MODE_TRY_SECONDS)

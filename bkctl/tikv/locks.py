@@ -87,7 +87,8 @@ class LockResolver:
             tries = tries + 1 if outcomes == previous else 0
             if outcomes and tries >= _MOST_TRIES:
                 raise ClusterError(
-                    f"region {region.id} still has locks after repeated requests to resolve them"
+                    f"cannot resolve transaction locks: region {region.id} still has locks after "
+                    "repeated attempts"
                 )
             if outcomes:
                 self._clear(key, outcomes)
@@ -115,8 +116,9 @@ class LockResolver:
     def _find_outcomes(
         self, locks: Iterable[LockInfo], now: int
     ) -> tuple[dict[int, _Outcome], OpenLock | None]:
-        """Return the outcomes of the locks' transactions by start_ts, and the first unresolved
-        lock.
+        """Find out whether the transactions that own these locks were committed or rolled back.
+
+        Return the outcomes by start_ts, and the first lock whose transaction has not ended.
         """
         ends: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
@@ -197,8 +199,9 @@ class LockResolver:
         return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
 
     def _end_async(self, primary: LockInfo) -> _Outcome | None:
-        """Resolve an async commit from its secondary locks, or return None if
-        it fell back to 2PC.
+        """Determine the outcome of an async-commit transaction by checking its secondary locks.
+
+        Return None if the transaction fell back to ordinary two-phase commit.
         """
         start_ts, commit_ts = primary.lock_version, primary.min_commit_ts
         missing: int | None = None
@@ -237,7 +240,10 @@ class LockResolver:
         return end
 
     def _clear(self, key: bytes, ends: dict[int, _Outcome]) -> None:
-        """Commit or roll back all locks of these transactions in the Region that contains `key`."""
+        """Commit or roll back the locks of finished transactions in the Region that contains `key`.
+
+        `ends` has the outcome of each transaction.
+        """
         infos = [kvrpcpb_pb2.TxnInfo(txn=ts, status=end.commit_ts) for ts, end in ends.items()]
         request = kvrpcpb_pb2.ResolveLockRequest(txn_infos=infos)
         answer, _region = self._stores.call(key, lambda store: store.tikv.KvResolveLock, request)
@@ -261,7 +267,7 @@ def _has_expired(start_ts: int, ttl: int, now: int) -> bool:
 
 
 def check_answer(error: kvrpcpb_pb2.KeyError) -> None:
-    """Raise ClusterError if a response contains a key error."""
+    """Raise ClusterError if TiKV's response to a transaction request reports an error for a key."""
     if error.ListFields():
         field, value = error.ListFields()[0]
         details = " ".join(str(value).split())[:_MAX_DETAILS]

@@ -82,7 +82,8 @@ class PdClient:
         )
         if not self._given:
             raise UsageError(
-                f"--pd {endpoints!a} contains no address; check --pd: HOST:PORT[,HOST:PORT...]"
+                f"--pd {endpoints!a} contains no address; check --pd: HOST:PORT[,HOST:PORT...] is "
+                "the expected format"
             )
         self._seconds, self._ended = seconds, threading.Event()
         self._channels = Channels(tls)
@@ -117,7 +118,7 @@ class PdClient:
 
     @property
     def channels(self) -> Channels:
-        """The gRPC channels, which `StoreClient` shares."""
+        """The pool of gRPC connections, which is also used for requests to TiKV stores."""
         return self._channels
 
     def deadline(self, seconds: float | None = None) -> Deadline:
@@ -241,7 +242,7 @@ class PdClient:
         self._ask(lambda pd, timeout: pd.ScatterRegion(request, timeout=timeout))
 
     def is_moving(self, region_id: int) -> bool:
-        """Return whether a scatter operator is still running for the Region."""
+        """Return whether PD is still moving a Region that it was asked to scatter."""
         request = pdpb_pb2.GetOperatorRequest(header=self._header(), region_id=region_id)
         answer = self._ask(
             lambda pd, timeout: pd.GetOperator(request, timeout=timeout), refusals=True
@@ -307,7 +308,7 @@ class PdClient:
             self._find_leader(deadline)
 
     def _find_leader(self, deadline: Deadline) -> None:
-        """Ask each known PD member in turn until a member of this cluster names the leader."""
+        """Find the current PD leader by asking each known PD member in turn."""
         while True:
             problems, is_hopeless = [], not self._members
             for endpoint in dict.fromkeys((*self._members, *self._given)):

@@ -19,7 +19,10 @@ from bkctl.security import Tls
 
 
 class PdConfig(Struct, frozen=True):
-    """A client for the PD servers at `urls`. All methods raise UsageError if a request fails."""
+    """A client that reads and changes PD's configuration through the servers at `urls`.
+
+    All methods raise UsageError if a request fails.
+    """
 
     urls: str
     tls: Tls | None
@@ -42,6 +45,7 @@ class PdConfig(Struct, frozen=True):
 def _read_enabled(document: object) -> bool:
     if not isinstance(document, dict):
         raise ValueError(
-            "the answer contains no replication settings, so the server is probably not PD"
+            "the server's response contains no replication settings, so the server is probably "
+            "not PD"
         )
     return document.get("enable-placement-rules") in ("true", True)

@@ -50,9 +50,9 @@ _WAITING = (
 
 
 def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> ClusterError:
-    """Convert a Region error from TiKV to an exception, which the caller raises.
+    """Convert a Region error from TiKV to an exception, and return it without raising it.
 
-    The result is a RegionRefusedError if a retry can help, and a plain ClusterError if it cannot.
+    The exception is a RegionRefusedError if a retry can help, and a ClusterError if it cannot.
     """
     where = f"region {region.id} on store {store_id}"
     kind = next((field.name for field, _ in error.ListFields() if field.name != "message"), "")

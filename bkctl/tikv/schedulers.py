@@ -62,7 +62,10 @@ def paused_schedulers(
             try:
                 pause.ask(PAUSE_SECONDS)
             except UsageError as e:
-                warn(f"the pause of PD's schedulers was not renewed: {e}")
+                warn(
+                    "the pause of PD's schedulers was not renewed, so PD may start moving "
+                    f"Regions again: {e}"
+                )
             renewed = time.monotonic()
 
     thread = threading.Thread(target=renew, daemon=True, name="schedulers")
@@ -137,7 +140,10 @@ class _Pause:
 
 
 def _ingest_settings(found: dict[str, object], store_count: int) -> dict[str, object]:
-    """Return the scheduling settings to use during an ingest, limited to those that this PD has."""
+    """Return the PD scheduling settings to apply while SST files are being ingested.
+
+    `found` are PD's current settings. Settings that this PD version does not have are left out.
+    """
     wanted: dict[str, object] = {
         "max-merge-region-keys": 0,
         "max-merge-region-size": 0,

@@ -47,9 +47,9 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> list[int]:
 def scatter_regions(
     stores: StoreClient, region_ids: Sequence[int], warn: Callable[[str], None]
 ) -> None:
-    """Ask PD to scatter Regions and wait until it has. A failure is only reported to `warn`.
+    """Ask PD to spread Regions evenly over the stores, and wait for them to move.
 
-    Data can be ingested without scattering, but is then spread over fewer stores.
+    A failure is only reported to `warn`, because data can be ingested without this step.
     """
     pd = stores.pd
     try:

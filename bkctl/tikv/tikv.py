@@ -53,11 +53,11 @@ Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]
 
 
 class StoreClient:
-    """A thread-safe TiKV client that is usable while its PdClient is open.
+    """A thread-safe client that sends requests to the TiKV stores of a running cluster.
 
-    Keys are user keys, as in transactional and RawKV requests. `api_version` is that of the
-    requests (0 for V1, 2 for V2), and `is_raw` selects RawKV. `is_encoded` is whether Region
-    boundaries are memcomparable-encoded.
+    It is usable while its PdClient is open. Its methods take user keys. `api_version` is 0 for API
+    V1 and 2 for API V2. `is_raw` selects RawKV requests. `is_encoded` says whether the cluster's
+    Region boundaries are in memcomparable encoding.
     """
 
     def __init__(self, pd: PdClient, api_version: int = 0, *, is_raw: bool = False) -> None:
@@ -250,7 +250,7 @@ def _led_by(region: Region, leader: Peer | None) -> Region:
 
 
 def _first_to_ask(region: Region) -> Peer:
-    """Return a voter to ask for the leader when PD knows none."""
+    """Choose the peer to contact first for a Region whose leader PD does not know."""
     peers = _voters(region)
     if not peers:
         raise RegionRefusedError(f"region {region.id} has no leader", RetryCause.UNREACHABLE)
@@ -258,9 +258,9 @@ def _first_to_ask(region: Region) -> Peer:
 
 
 def _next_to_ask(region: Region, silent: Peer) -> Peer | None:
-    """Return the voter to try after the peer `silent` failed to respond.
+    """Choose the next voting peer of a Region to contact after the peer `silent` did not respond.
 
-    Return None if no voter is left, in which case the caller must ask PD for the leader.
+    Return None if no voter is left. The caller must then ask PD for the leader.
     """
     peers = _voters(region)
     later = peers[peers.index(silent) + 1 :] if silent in peers else []

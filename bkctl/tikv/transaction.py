@@ -57,10 +57,10 @@ class Transaction:
         self._initial_age_ms, self._started_at = 0, 0.0
 
     def prewrite(self) -> None:
-        """Lock all keys.
+        """Lock all keys of the transaction, which is the first phase of two-phase commit.
 
-        Raise ClusterError if another client wrote one of them after `start_ts`, or holds its lock
-        too long.
+        Raise ClusterError if another client wrote one of the keys after `start_ts`, or keeps it
+        locked for too long.
         """
         self._initial_age_ms = physical_ms(self._stores.pd.tso()) - physical_ms(self._start_ts)
         self._started_at = time.monotonic()
@@ -82,7 +82,10 @@ class Transaction:
         return commit_ts
 
     def roll_back(self) -> None:
-        """Remove all locks, unless the transaction is or may be committed."""
+        """Roll back the transaction by removing its locks.
+
+        Do nothing if the transaction was committed, or may have been.
+        """
         prewritten, self._prewritten = self._prewritten, []
         # Other clients resolve the remaining locks when their TTL expires.
         with contextlib.suppress(ClusterError):
@@ -208,7 +211,10 @@ def _mutation(change: Change) -> kvrpcpb_pb2.Mutation:
 
 
 def _check_conflict(error: Refusal) -> None:
-    """Raise ClusterError for any prewrite error except a lock, which may still be resolved."""
+    """Raise ClusterError if TiKV rejected a prewrite, unless the cause is another lock.
+
+    A lock is not an error yet, because the caller can try to resolve it.
+    """
     if error.HasField("conflict") and error.conflict.start_ts == error.conflict.conflict_ts:
         raise ClusterError(_ROLLED_BACK)
     if error.HasField("conflict"):

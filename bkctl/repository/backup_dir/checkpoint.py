@@ -87,7 +87,10 @@ def write_checkpoints(
     finished: Iterable[FinishedRange],
     folder: str = CHECKPOINT_FOLDER,
 ) -> set[str]:
-    """Write checkpoints for finished ranges and return their object names. This is idempotent."""
+    """Record finished key ranges in checkpoint files, so that the backup can be resumed.
+
+    Return the object names of the files. Writing the same ranges again is harmless.
+    """
 
     def write(ranges: list[FinishedRange]) -> str:
         data = encode(_Ranges(tuple(replace(each, record=None) for each in ranges)))
@@ -99,7 +102,7 @@ def write_checkpoints(
 
 
 def _group_into_records(finished: Iterable[FinishedRange]) -> Iterator[list[FinishedRange]]:
-    """Yield the ranges in groups, one group per checkpoint record."""
+    """Yield the finished key ranges in groups that each fit in one checkpoint file."""
     ranges: list[FinishedRange] = []
     files = 0
     for each in finished:
@@ -118,10 +121,10 @@ def keep_checkpoints(
     kept: Iterable[FinishedRange],
     folder: str = CHECKPOINT_FOLDER,
 ) -> set[str]:
-    """Return the names of checkpoint records that contain exactly the `kept` ranges.
+    """Return the checkpoint files to keep when a resumed backup reuses the key ranges `kept`.
 
-    If a record also contains ranges that must be redone, its kept ranges are written to a new
-    record.
+    If a file also lists ranges that must be backed up again, its reused ranges are written to a new
+    file. The result then has the name of the new file instead.
     """
     by_record: dict[CheckpointRecord | None, list[FinishedRange]] = {}
     for each in kept:

@@ -82,10 +82,10 @@ class StoredMeta(Struct, frozen=True):
     index_names: tuple[str, ...] = ()
 
     def damage(self, report: Report | None) -> str:
-        """Return a description of how backupmeta is corrupt, or "" if it is valid.
+        """Check backupmeta against the SHA-256 in the backup's report, and describe any mismatch.
 
-        The file is checked against the SHA-256 in the backup's report. No other check detects a
-        flipped bit in a file's key range or in a version string.
+        Return "" if there is no mismatch. No other check detects a flipped bit in a file's key
+        range or in a version string.
         """
         if report is not None and report.backupmeta_sha256:
             matches = self.sha256 == report.backupmeta_sha256
@@ -178,9 +178,11 @@ class BackupDir:
         """Finalize the backup by writing report.json and then, atomically, backupmeta.
 
         Return the stored report, which includes the hash of backupmeta. `check` is called between
-        the two writes and raises if the run may no longer finalize. Raise StorageError or
-        CorruptionError, without finalizing, if a file in `meta` is missing or has the wrong size,
-        or if the encoded `meta` cannot be read back. Signals are ignored from the last write on.
+        the two writes, and may raise to stop the run. Signals are ignored once the write of
+        backupmeta starts.
+
+        Raise StorageError or CorruptionError if a file listed in `meta` is missing or has the wrong
+        size, or if `meta` cannot be decoded again. The backup then stays unfinished.
         """
         data = encode_meta(meta)
         written = StoredObject.of_bytes(data)
@@ -213,9 +215,9 @@ class BackupDir:
         self._storage.create_retained(self.object_name(META_NAME), data)
 
     def _retain_files(self, meta: BackupMeta, check: Callable[[], None]) -> None:
-        """Apply object lock to the backup's files, if the storage is configured for it.
+        """Protect the backup's files from deletion with object lock, if the storage uses it.
 
-        This is not done earlier, because an unfinished run may need to delete its files.
+        This is done only at finalization, because an unfinished run may need to delete its files.
         """
         if not self._storage.retains:
             return
@@ -364,13 +366,14 @@ class BackupDir:
                 yield decrypt_object(stored, cipher, iv) if iv and cipher else stored
         except NotFoundError:
             raise CorruptionError(
-                f"{self.where}: {file_name}, which {META_NAME} needs, is missing"
+                f"{self.where}: the backup is corrupt: the metadata file {file_name}, which "
+                f"{META_NAME} needs, is missing"
             ) from None
 
     def read_report(self, *, figures_only: bool = False) -> Report | None:
         """Read the backup's report.json, or return None if it has none (br writes no report).
 
-        With `figures_only`, long lists in the report are skipped and left empty.
+        With `figures_only`, the report's long lists are left empty to save memory.
         """
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"
         try:
@@ -407,7 +410,10 @@ class BackupDir:
         return self.list_own_files({*stored.index_names, *(f.name for f in stored.meta.files)})
 
     def _has_own_report(self) -> bool:
-        """Return whether report.json is bkctl's. br writes none, but its user may have."""
+        """Return whether bkctl wrote the report.json in this directory.
+
+        In a backup taken by br, a file of that name may belong to the user.
+        """
         try:
             return self._was_claimed_by_bkctl() or self.read_report(figures_only=True) is not None
         except CorruptionError:

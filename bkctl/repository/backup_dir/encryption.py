@@ -36,9 +36,10 @@ _CHUNK = 1 << 20
 
 
 def without_unused_ivs(open_file: OpenFile, meta: BackupMeta) -> BackupMeta:
-    """Return `meta` with `cipher_iv` cleared if the files are not actually encrypted.
+    """Return the backup metadata without encryption IVs if the SST files are not encrypted.
 
-    If no valid file is available to test, assume plaintext: br would have encrypted backupmeta too.
+    TiKV may record an IV even for a file that it did not encrypt, so the files themselves are
+    tested. If no valid file is available, the backup is assumed to be unencrypted.
     """
     if is_own(meta.br_version):
         return meta
@@ -110,7 +111,7 @@ def check_key(
 
 
 def _smallest(files: Iterable[BackupFile]) -> list[BackupFile]:
-    """Return the few smallest files, which are the cheapest to test."""
+    """Return the few smallest SST files, which are the cheapest to test for encryption."""
     return heapq.nsmallest(_TRIED_FILES, files, key=lambda file: file.size)
 
 

@@ -68,9 +68,9 @@ def read_marks(storage: Storage, backup_dir: BackupDir) -> Marks:
 
 
 def changed(before: Marks, change: Callable[[Marks], Marks], where: str) -> Marks:
-    """Apply `change` to a backup's pin and tags, and return the result without storing it.
+    """Return a backup's pin and tags as they would be after `change`, without storing them.
 
-    Raise UsageError if the result has too many tags.
+    Raise UsageError if the backup would have too many tags.
     """
     after = change(before)
     if len(after.tags) > MAX_TAGS:
@@ -83,9 +83,11 @@ def changed(before: Marks, change: Callable[[Marks], Marks], where: str) -> Mark
 def change_marks(
     storage: Storage, backup_dir: BackupDir, change: Callable[[Marks], Marks]
 ) -> Marks:
-    """Update a backup's pin and tags with `change`, retrying on conflict, and return the result.
+    """Apply `change` to a backup's stored pin and tags, and return their new state.
 
-    An unreadable tags.json counts as a pin. Raise UsageError for too many tags, or StorageError.
+    The update is retried if another run changes them at the same time. If tags.json cannot be
+    parsed, the backup is treated as pinned. Raise UsageError for too many tags, and StorageError if
+    the storage fails.
     """
     name = backup_dir.object_name(TAGS_NAME)
     for _ in range(_TRIES):

@@ -26,17 +26,20 @@ if TYPE_CHECKING:
 
 
 class RecoveryPoints(Struct, frozen=True):
-    """The recovery point of each key: the TSO up to which a backup has all writes of that key.
+    """Maps keys to their recovery point, the timestamp up to which a backup has all their writes.
 
-    `parts` holds (recovery point, keys) entries, newest first, whose key sets are disjoint. Keys
-    that are in none of the sets have no recovery point.
+    Each entry of `parts` is a recovery point and the set of keys that have it. The entries are
+    ordered newest first and do not overlap. A key that is in no entry has no recovery point.
     """
 
     parts: tuple[tuple[int, KeySet], ...] = ()
 
     @classmethod
     def of(cls, entries: Iterable[tuple[int, KeySet]]) -> RecoveryPoints:
-        """Combine (recovery point, keys) entries; a key in several entries gets the lowest one."""
+        """Build the mapping from pairs of a recovery point and a key set.
+
+        A key that is in several of the sets gets the earliest of their recovery points.
+        """
         by_time: dict[int, KeySet] = {}
         for ts, keys in entries:
             by_time[ts] = by_time.get(ts, NO_KEYS) | keys
@@ -64,9 +67,9 @@ class RecoveryPoints(Struct, frozen=True):
         return next((ts for ts, own in reversed(self.parts) if own & keys), 0)
 
     def annotate(self, covered: Iterable[CoveredKeys]) -> tuple[CoveredKeys, ...]:
-        """Return the key ranges of a backup with the recovery point of each stored in `through`.
+        """Return a backup's key ranges, with the `through` field of each set to its recovery point.
 
-        A range is split wherever the recovery point changes.
+        A range is split if its keys have different recovery points.
         """
         found: list[CoveredKeys] = []
         for each in covered:

@@ -80,7 +80,9 @@ _NEEDED = (
 
 
 class RangeCounts(Struct, frozen=True):
-    """The numbers of planned, saved and failed ranges, and of skipped Regions."""
+    """Counts a backup run's planned, saved and failed key ranges, and the
+    Regions that it skipped.
+    """
 
     total: Count
     done: Count
@@ -89,7 +91,10 @@ class RangeCounts(Struct, frozen=True):
 
 
 class RangeError(Struct, frozen=True):
-    """The error of a failed range; keys are raw user keys and `kind` is in `bkctl.errors.KINDS`."""
+    """The reason why a key range could not be backed up.
+
+    The keys are raw user keys. `kind` is one of the error categories in `bkctl.errors.KINDS`.
+    """
 
     region_id: Count
     start_key: Hex
@@ -99,7 +104,7 @@ class RangeError(Struct, frozen=True):
 
 
 class PartNote(Struct, frozen=True):
-    """The report entry for one store in a backup that was taken per store on several machines.
+    """The report entry for one store of a backup that several machines took, one store each.
 
     `pinned_at` is the time of the store's snapshot, in Unix seconds.
     """
@@ -112,7 +117,10 @@ class PartNote(Struct, frozen=True):
 
 
 class StoreLineage(Struct, frozen=True):
-    """A store's RocksDB state at backup time, from which the next backup detects changes."""
+    """A record of a store's RocksDB state at the time of a backup.
+
+    The next incremental backup compares it with the store to find out what has changed.
+    """
 
     store_id: Count
     lineage: Lineage
@@ -126,14 +134,18 @@ class StoreSequence(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """The outcome of a backup run; `files` counts SST files and `size` is their stored bytes.
+    """The outcome and statistics of a backup run, as stored in report.json.
 
-    `total_bytes` and `crc64xor` cover the raw user keys and values. `started_at` is in Unix
-    seconds, 0 if unknown. `gaps` are key ranges without a Region in the Region map. `resumed`
-    counts ranges finished by earlier runs. `base`, `base_end_ts` and `base_sha256` are the base
-    backup's name, end timestamp and backupmeta hash; `note`, which is not stored, explains the
-    choice of base. `complete_through` is the recovery point, or None if it was not recorded.
-    `backupmeta_sha256` is empty until the backup is finalized.
+    `files` is the number of SST files, and `size` is their stored size in bytes. `total_bytes` and
+    `crc64xor` are the size and checksum of the raw user keys and values. `started_at` is in Unix
+    seconds, or 0 if unknown. `gaps` are key ranges for which no Region was found. `resumed` counts
+    the ranges that earlier runs finished.
+
+    `base`, `base_end_ts` and `base_sha256` identify the base backup. `note` explains why that base
+    was chosen, and is not stored.
+
+    `complete_through` is the timestamp up to which no write is missing, or None if it was not
+    recorded. `backupmeta_sha256` is empty until the backup is finalized.
     """
 
     name: str
@@ -194,7 +206,7 @@ class Report(Struct, frozen=True):
         return self.status == "ok" or bool(self.backupmeta_sha256)
 
     def to_json_dict(self) -> dict[str, object]:
-        """Return the report as the JSON object described in the module docstring."""
+        """Return the report as a dict with the structure of report.json."""
         document: dict[str, object] = {
             "name": self.name,
             "status": self.status,
@@ -251,7 +263,10 @@ class Report(Struct, frozen=True):
         return document
 
     def _coverage(self) -> dict[str, object]:
-        """Return the JSON fields for key coverage and replicas; empty if coverage is unrecorded."""
+        """Return the report.json fields that say which keys and replicas were backed up.
+
+        The result is empty if the report does not record its key ranges.
+        """
         if self.covered is None:
             return {}
         document: dict[str, object] = {

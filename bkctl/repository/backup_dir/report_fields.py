@@ -51,7 +51,9 @@ def _time(text: object) -> float:
 def _sized(text: str, *sizes: int) -> bytes:
     digits = bytes.fromhex(text)
     if len(digits) not in sizes:
-        raise ValueError(f"the hexadecimal value has an unexpected length of {len(digits)} bytes")
+        raise ValueError(
+            f"a hash or checksum in the report has an unexpected length of {len(digits)} bytes"
+        )
     return digits
 
 

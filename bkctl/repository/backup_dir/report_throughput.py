@@ -19,7 +19,7 @@ from bkctl.repository.backup_dir.report_fields import Duration, written
 
 
 class RangeTimings(Struct, frozen=True):
-    """The seconds spent scanning a range and saving its files."""
+    """The time that a backup spent on one key range, in seconds, for scanning and for saving."""
 
     scan: Duration
     save: Duration

@@ -90,8 +90,8 @@ class _EntryReader(Generic[_T]):
         # An index that names a file twice may contain a cycle.
         if entry.name in self._seen or len(self._seen) == _MAX_OBJECTS or depth == _MAX_DEPTH:
             raise CorruptionError(
-                f"{where} is listed twice, or exceeds the limit on index size or depth; the "
-                "backup metadata is corrupt"
+                f"{where} is listed twice, or exceeds the limit on the size or nesting depth of "
+                "metadata files; the backup metadata is corrupt"
             )
         self._seen.add(entry.name)
         with self._backup_dir.open_index(entry.name, entry.cipher_iv) as stored:

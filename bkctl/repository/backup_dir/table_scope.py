@@ -101,14 +101,17 @@ class TableScope(Struct, frozen=True, cache_hash=True):
         ]
 
     def tables_needing_base(self) -> list[ScopedTable]:
-        """Return the user tables of an incremental backup that existed when it started."""
+        """Return the user tables for which this incremental backup needs data from its base backup.
+
+        These are the tables that were not created after the base backup was taken.
+        """
         created = self.ddl.created
         return [table for table in self.tables if table.id not in created and not table.is_system]
 
     def can_follow(self, base: TableScope) -> bool:
-        """Return whether this incremental backup and `base` are of the same databases.
+        """Return whether `base` has the databases that this incremental backup needs from a base.
 
-        Single tables may still be missing in `base`; the chain's coverage reports those.
+        Individual tables may still be missing from `base`. That is checked separately.
         """
         ids, needed = base.physical_ids, self.tables_needing_base()
         found = base.database_keys | {table.database.lower() for table in needed if table.id in ids}
@@ -144,7 +147,10 @@ def _quoted(name: str) -> str:
 
 
 def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
-    """Return all keys of these tables or partitions; `keyspace` is the prefix of API V2."""
+    """Return the TiKV key ranges that hold the tables or partitions with these IDs.
+
+    `keyspace` is the key prefix of an API V2 cluster.
+    """
     return KeySet.of(
         KeyRange(keyspace + table_prefix(each), keyspace + table_prefix(each + 1))
         for each in physical_ids
@@ -155,12 +161,13 @@ def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:
 def read_table_scope(
     backup_dir: BackupDir, start_ts: int, *, is_empty_of_br: bool
 ) -> TableScope | None:
-    """Read which databases and tables a br backup contains.
+    """Read which databases and tables a backup taken by br contains.
 
     `start_ts` is the backup's start timestamp, or 0 for a full backup. `is_empty_of_br` means that
-    br ran but found nothing to back up. If that is not set and the backup has no schemas, return
-    None: a program other than br wrote the backup. Raise CorruptionError if the metadata is
-    corrupt.
+    br took the backup but found nothing to back up.
+
+    Return None if the backup lists no schemas and `is_empty_of_br` is false. Raise CorruptionError
+    if the metadata is corrupt.
     """
     databases: set[str] = set()
     tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)
@@ -171,7 +178,7 @@ def read_table_scope(
 
 
 def _read_tables(backup_dir: BackupDir, databases: set[str]) -> Iterator[ScopedTable]:
-    """Yield the tables, and add the names of all databases to `databases`."""
+    """Yield the tables in a backup's metadata, and collect its database names in `databases`."""
     from bkctl.tidb.schema.meta_reader import read_database, read_table
 
     encoded, database = b"", None

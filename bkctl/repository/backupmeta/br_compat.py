@@ -28,7 +28,7 @@ def is_own(br_version: str) -> bool:
 
 
 def is_by_br_of_tables(br_version: str, *, is_raw_kv: bool, is_txn_kv: bool) -> bool:
-    """Return whether `br backup full`, `db` or `table` wrote a backup, which has only tables."""
+    """Return whether a backup is a TiDB table backup taken by `br backup full`, `db` or `table`."""
     return not (is_own(br_version) or is_raw_kv or is_txn_kv)
 
 

@@ -61,7 +61,10 @@ def decrypt_meta(stored: StoredObject, cipher: Cipher | None) -> StoredObject:
 
 
 def decrypt_object(stored: StoredObject, cipher: Cipher, iv: bytes, start: int = 0) -> StoredObject:
-    """Return the plaintext of the bytes from offset `start` on. `iv` must have 16 bytes."""
+    """Decrypt a metadata file that br encrypted, skipping its first `start` bytes.
+
+    `iv` must have 16 bytes.
+    """
 
     def read_at(offset: int, length: int) -> bytes:
         return cipher.at(iv, offset).update(stored.read_at(start + offset, length))

@@ -40,11 +40,11 @@ class CoveredKeys(Struct, frozen=True, omit_defaults=True):
 
 
 class Content(Struct, frozen=True, gc=False):
-    """A key range and a digest of its data.
+    """A digest of the data in one key range, used to detect whether the range has changed.
 
-    For RawKV data the digest is a hash (`bkctl.mvcc.entries.raw_digest`). For MVCC data it is a sum
-    (`bkctl.mvcc.entries.key_digest`), followed, if known, by a fingerprint of the store's files for
-    the range (`bkctl.store.db.range_files`).
+    For RawKV data, the digest is a hash of the key-value pairs (`bkctl.mvcc.entries.raw_digest`).
+    For MVCC data, it is a sum of per-key digests (`bkctl.mvcc.entries.key_digest`). That sum may be
+    followed by a fingerprint of the store's files for the range (`bkctl.store.db.range_files`).
     """
 
     keys: KeyRange
@@ -91,7 +91,7 @@ class KeySet(Struct, frozen=True):
         )
 
     def within(self, keys: KeyRange) -> KeySet:
-        """Return the intersection with a key range, using binary search."""
+        """Return the keys of this set that are in the key range `keys`."""
         first = max(0, bisect_right(self.ranges, keys.start_key, key=_range_start) - 1)
         last = len(self.ranges)
         if keys.end_key:
@@ -151,7 +151,7 @@ def _ranges(intervals: Iterable[_Interval]) -> Iterator[KeyRange]:
 
 
 def _joined(intervals: Iterable[_Interval]) -> Iterator[_Interval]:
-    """Yield the union of intervals that are sorted by start key."""
+    """Merge key ranges that overlap or touch. The input must be sorted by start key."""
     current: _Interval | None = None
     for start, end in intervals:
         if current is None:

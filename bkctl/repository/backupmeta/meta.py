@@ -57,13 +57,15 @@ ANY_TIME = 1
 
 
 class BackupFile(Struct, frozen=True):
-    """The metadata of one SST file; keys are raw user keys, versions TSOs and sizes bytes.
+    """The backupmeta entry that describes one SST file of a backup.
 
-    `total_kvs`, `total_bytes` and `crc64xor` follow br's accounting rules; some br versions leave
-    `crc64xor` 0. `size` is the file size, 0 if not recorded. A `cipher_iv` means that the file is
-    encrypted, once `bkctl.repository.backup_dir.encryption` has cleared TiKV's unused IVs. The
-    optional `content` is a digest of RawKV data without timestamps
-    (`bkctl.mvcc.entries.raw_digest`).
+    Keys are raw user keys, and versions are TSO timestamps. `size` is the file size in bytes, or 0
+    if it was not recorded. `total_kvs`, `total_bytes` and `crc64xor` are computed as br computes
+    them. Some br versions leave `crc64xor` at 0.
+
+    `cipher_iv` is the IV of an encrypted file. TiKV also records unused IVs, which
+    `bkctl.repository.backup_dir.encryption` clears. `content` is an optional digest of the file's
+    RawKV data.
     """
 
     name: str
@@ -82,22 +84,26 @@ class BackupFile(Struct, frozen=True):
 
     @property
     def keys(self) -> KeyRange:
-        """The file's range of raw user keys. A placeholder end key of 0xFF bytes becomes empty."""
+        """The range of raw user keys that the file covers.
+
+        backupmeta stores an unbounded end as a run of 0xFF bytes. It is returned as an empty key.
+        """
         is_open = len(self.end_key) >= _LEAST_OPEN_END and not self.end_key.strip(_LAST_BYTE)
         return KeyRange(self.start_key, b"" if is_open else self.end_key)
 
 
 def open_end(last_key: bytes) -> bytes:
-    """Return an end key that stands for "unbounded" and sorts after the file's `last_key`.
+    """Return the end key to record for an SST file whose key range has no upper bound.
 
-    br refuses to restore several files if one of them has an empty end key (`docs/br.md`).
+    The result is a run of 0xFF bytes that sorts after `last_key`, the file's last key. An empty end
+    key cannot be used, because br then refuses to restore more than one file (`docs/br.md`).
     """
     leading = len(last_key) - len(last_key.lstrip(_LAST_BYTE))
     return _LAST_BYTE * max(_LEAST_OPEN_END, leading + 1)
 
 
 class RawRange(Struct, frozen=True):
-    """A range of raw user keys `[start_key, end_key)` of a column family that a backup covers."""
+    """A RawKV key range `[start_key, end_key)` that was backed up from one column family."""
 
     start_key: bytes
     end_key: bytes
@@ -105,12 +111,13 @@ class RawRange(Struct, frozen=True):
 
 
 class BackupMeta(Struct, frozen=True):
-    """The metadata of a backup of the time range `(start_version, end_version]`, both TSOs.
+    """The metadata of a backup, as stored in its backupmeta file.
 
-    `cluster_version` and `br_version` are free text and may have several lines: escape them before
-    display. `backup_size` is in bytes, 0 if not recorded. `tables` has the TiDB table schemas for
-    br, or None if not recorded. `is_partial` means that keys are missing because the store was
-    corrupt.
+    The backup has the changes in `(start_version, end_version]`, which are TSO timestamps.
+    `backup_size` is in bytes, or 0 if it was not recorded. `tables` has the TiDB table schemas for
+    br, or is None. `is_partial` means that keys are missing because the store was corrupt.
+
+    `cluster_version` and `br_version` are free text, and must be escaped before display.
     """
 
     cluster_id: int
@@ -219,8 +226,8 @@ def read_meta(
 class _Contents:
     """Collects all entries of a backupmeta in memory.
 
-    `most` is called after `_MANY` files to get a limit, so that metadata that lists millions of
-    nonexistent files cannot exhaust memory.
+    Once the number of SST files reaches `_MANY`, the callback `most` is asked how many files are
+    plausible. This keeps corrupt metadata that lists millions of files from exhausting memory.
     """
 
     def __init__(self, most: Callable[[], int]) -> None:

@@ -17,7 +17,10 @@ _Message = TypeVar("_Message", bound=Message)
 
 
 def iter_fields(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
-    """Yield a message's fields up to the offset `end`; raise CorruptionError if it is invalid."""
+    """Yield the fields of a protobuf message in `stream`, which ends at the offset `end`.
+
+    Raise CorruptionError if the message is invalid.
+    """
     walk = wire.fields(stream, end)
     while True:
         try:

@@ -20,7 +20,10 @@ _TABLE, _STATS, _STATS_INDEX = 2, 7, 8
 
 
 class StatsObject(Struct, frozen=True):
-    """A file of table statistics; `size` is its stored size and `sha256` hashes its plaintext."""
+    """A backup file that holds a table's optimizer statistics.
+
+    `size` is its stored size in bytes, and `sha256` is the hash of its unencrypted contents.
+    """
 
     name: str
     size: int
@@ -54,7 +57,9 @@ def read_entry(stream: ByteStream, end: int, where: str) -> SchemaEntry:
             continue
         if len(kept) + field.size > _MAX_SCHEMA_BYTES:
             raise CorruptionError(
-                f"{where}: a table schema of {len(kept) + field.size} bytes exceeds the size limit"
+                f"{where}: cannot read the backup metadata: a table schema of "
+                f"{len(kept) + field.size} bytes exceeds the size limit of {_MAX_SCHEMA_BYTES} "
+                "bytes"
             )
         has_table |= field.number == _TABLE and field.size > 0
         kept += field.encoded + (stream.take(field.size) if field.is_bytes else b"")

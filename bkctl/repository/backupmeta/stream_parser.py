@@ -76,16 +76,17 @@ OpenObject = Callable[[str, bytes], AbstractContextManager[StoredObject]]
 def walk_meta(
     stored: StoredObject, source: str, sink: Sink, open_object: OpenObject | None = None
 ) -> backup_pb2.BackupMeta:
-    """Stream a backupmeta of version 0 or 1 to `sink`, and return its header fields.
+    """Parse a backupmeta file, pass each of its entries to `sink`, and return its header fields.
 
-    `source` names it in errors. `open_object` opens index files, and its errors propagate. Raise
+    Format versions 0 and 1 are supported. `source` names the file in error messages. `open_object`
+    opens the additional metadata files that backupmeta refers to, and its errors propagate. Raise
     CorruptionError if the metadata is invalid.
     """
     return _Walk(source, sink, open_object).run(stored)
 
 
 class _Walk:
-    """Traverses a backupmeta and the nodes of its indexes."""
+    """Parses a backupmeta file and the tree of metadata index files that it refers to."""
 
     def __init__(self, source: str, sink: Sink, open_object: OpenObject | None) -> None:
         self._source, self._sink, self._open = source, sink, open_object
@@ -153,8 +154,8 @@ class _Walk:
 
     def _file_mode_error(self) -> CorruptionError:
         return CorruptionError(
-            f"{self._source}: the backup was taken in br's mode FILE, which copies a store's own "
-            "SST files with unrelated keys and versions; bkctl only reads backups of mode SCAN"
+            f"{self._source}: cannot read this backup: it was taken in br's mode FILE, which "
+            "copies a store's SST files as they are. bkctl only reads backups of mode SCAN"
         )
 
     def _unknown(self, number: int) -> CorruptionError:
@@ -164,7 +165,9 @@ class _Walk:
         )
 
     def _node(self, stored: StoredObject, start: int, end: int, where: str, depth: int) -> None:
-        """Process the index node at bytes `[start, end)`, and then its children."""
+        """Parse one node of the metadata index tree from bytes `[start, end)`,
+        then its children.
+        """
         has_objects = False
         stream = stored.part(start, end)
         for field in iter_fields(stream, end, where):
@@ -201,8 +204,8 @@ class _Walk:
         where = f"{self._source}: index object {name}"
         if self._open is None:
             raise CorruptionError(
-                f"{where} is needed but not available; keep all files of the backup directory "
-                "together"
+                f"{where} is needed to read the backup metadata but is not available; keep all "
+                "files of the backup directory together"
             )
         with self._open(name, entry.cipher_iv) as stored:
             self._objects += 1
@@ -220,7 +223,10 @@ class _Walk:
             self._node(stored, 0, stored.size, where, depth + 1)
 
     def _register_entry(self, entry: backup_pb2.File) -> str:
-        """Validate an entry's name and hash, and return the name. Reject duplicates and cycles."""
+        """Validate the name and hash of a file that the metadata lists, and return the name.
+
+        Raise CorruptionError if the file was already listed.
+        """
         name = str(entry.name)
         try:
             check_name(name)
@@ -242,7 +248,10 @@ class _Walk:
         where = f"{self._source}: {name}"
         self._files += 1
         if self._files > MAX_FILES:
-            raise CorruptionError(f"{self._source}: the metadata lists more than {MAX_FILES} files")
+            raise CorruptionError(
+                f"{self._source}: cannot read the backup: the metadata lists more than "
+                f"{MAX_FILES} files, which is the most that bkctl supports"
+            )
         _check_number(file.total_kvs, "record count", where)
         _check_number(file.total_bytes, "byte count", where)
         _check_number(file.size, "size", where)
@@ -261,7 +270,9 @@ class _Walk:
         self._raw_ranges += 1
         if self._raw_ranges > MAX_RAW_RANGES:
             raise CorruptionError(
-                f"{self._source}: the metadata lists more than {MAX_RAW_RANGES} raw ranges"
+                f"{self._source}: cannot read the backup: the metadata lists more than "
+                f"{MAX_RAW_RANGES} raw ranges (RawKV key ranges), which is the most that bkctl "
+                "supports"
             )
         _check_cf(raw_range.cf, f"{self._source}: raw range")
         self._sink.add_raw_range(raw_range)

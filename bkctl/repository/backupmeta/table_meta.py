@@ -44,11 +44,13 @@ class IndexObject(Struct, frozen=True):
 class TableNotes(Struct, frozen=True):
     """The part of a backup's metadata that br needs to restore TiDB tables.
 
-    `schemas` are encoded Schema messages, up to a size limit; further schemas are in the index
-    files `schema_objects`. `beside` names the SST files that hold no table data and are hidden from
-    br. `file_objects` and `beside_objects` are the index files, if any, that list the SST files.
-    `ddl_objects` hold the DDL jobs of br's incremental backups. `policies` are placement policies
-    as JSON. `new_collations` is "True" or "False", as in mysql.tidb.
+    `schemas` are the table schemas as encoded protobuf messages. Schemas beyond a size limit are in
+    the metadata files `schema_objects` instead. `policies` are the placement policies as JSON.
+    `new_collations` is "True" or "False", as in mysql.tidb.
+
+    `beside` names the SST files that hold no table data, which are hidden from br. `file_objects`
+    and `beside_objects` are the metadata files, if any, that list SST files. `ddl_objects` are the
+    metadata files with the DDL jobs of an incremental backup.
     """
 
     schemas: tuple[bytes, ...] = ()
@@ -78,9 +80,9 @@ class MetaWriter:
         self.names: list[str] = []
 
     def open(self, kind: str) -> MetaEntries:
-        """Return a collector for the backup's SST file entries or schema entries, as `kind` says.
+        """Start collecting one kind of backupmeta entry: SST file entries or table schemas.
 
-        Close one collector before opening the next.
+        The returned collector must be closed before the next one is opened.
         """
         return MetaEntries(self, kind)
 
@@ -97,14 +99,15 @@ class MetaWriter:
 
     @property
     def limit(self) -> int:
-        """The maximum bytes per kind of entry that are stored inline in backupmeta."""
+        """The size in bytes up to which entries of one kind are stored in backupmeta itself."""
         return self._limit
 
 
 class MetaEntries:
-    """Collects a backup's SST file entries or schema entries, spilling them to index files.
+    """Collects backupmeta entries of one kind, and moves them to separate files if they grow large.
 
-    `left` holds the entries that have not been written to an index file.
+    The entries describe either SST files or table schemas. `left` holds the entries that have not
+    been moved.
     """
 
     def __init__(self, meta_writer: MetaWriter, kind: str) -> None:
@@ -114,7 +117,7 @@ class MetaEntries:
         self.objects: list[IndexObject] = []
 
     def add(self, entry: bytes) -> None:
-        """Add an encoded message: a File or a Schema."""
+        """Add the encoded protobuf entry of one SST file or table schema."""
         self.left.append(entry)
         self._size += len(entry)
         if self._size > self._meta_writer.limit:

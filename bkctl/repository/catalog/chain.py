@@ -78,9 +78,10 @@ class Chains:
     def _preference(
         self, base: BackupSummary, named: str = ""
     ) -> tuple[bool, bool, bool, bool, float, bool, str]:
-        """Return a sort key that prefers a complete base backup with an intact, short chain.
+        """Return a sort key for choosing among several candidates for a backup's base.
 
-        Among copies, prefer the `named` one: another copy may have missing files.
+        A complete backup with an intact, short chain is preferred. Among copies of one backup, the
+        one that was recorded as the base is preferred, because another copy may have missing files.
         """
         return (
             base.is_complete,
@@ -99,9 +100,10 @@ class Chains:
 
     @property
     def roots(self) -> tuple[ChainNode, ...]:
-        """The backups that have no base in the repository, oldest first, with their dependents.
+        """Return the backups that have no base in the repository, each with its tree of dependents.
 
-        These include full backups, orphans, and directories that are not usable backups.
+        They are ordered oldest first. Besides full backups, they include incremental backups whose
+        base is missing, and directories that are not usable backups.
         """
         children: dict[str, list[BackupSummary]] = {}
         for name, base in self._bases.items():
@@ -150,11 +152,13 @@ class Chains:
     def look_up(
         self, name: str, *, prefer_whole: bool = False, store_id: int | None = None
     ) -> BackupSummary:
-        """Return the backup called `name` in any state, or the newest complete one for `latest`.
+        """Return the backup called `name`, even if it is unfinished or corrupt.
 
-        For `latest`, `store_id` limits the choice to one store, and `prefer_whole` prefers backups
-        without key limits. Raise UsageError if the name is unknown, or if `latest` matches no
-        backup or backups of several stores. Raise DamagedBackupError if only corrupt backups exist.
+        The name `latest` means the newest complete backup. In that case, `store_id` limits the
+        choice to one store, and `prefer_whole` prefers backups of the entire key space.
+
+        Raise UsageError if there is no such backup, or if `latest` matches backups of several
+        stores. Raise DamagedBackupError if only corrupt backups exist.
         """
         if name == LATEST:
             return self._newest(self._complete(store_id), prefer_whole)
@@ -183,9 +187,9 @@ class Chains:
         return backup
 
     def store_state(self, backup: BackupSummary) -> int:
-        """Return a number that orders backups that contain the same commits.
+        """Return a tie-breaking rank for backups that contain the same committed transactions.
 
-        The number is larger for a backup that saw its stores at later RocksDB sequence numbers.
+        A backup ranks higher if it read its stores later, judging by RocksDB sequence numbers.
         """
         return self._states.get(backup.name, 0)
 
@@ -238,7 +242,7 @@ class Chains:
                 check_has_snapshot(self._where, backup)
                 if backup.state is BackupState.DAMAGED:
                     raise DamagedBackupError(f"{problem}; backup {backup.name} is corrupt")
-            raise UsageError(f"{problem}; check the URL")
+            raise UsageError(f"{problem}; check the repository URL")
         return complete if store_id is None else self._of_store(complete, store_id)
 
     def _of_store(self, backups: list[BackupSummary], store_id: int) -> list[BackupSummary]:
@@ -277,9 +281,10 @@ class Chains:
 
 
 def check_has_snapshot(where: str, backup: BackupSummary) -> None:
-    """Raise UsageError if a backup cannot be read as a snapshot of the data.
+    """Raise UsageError if a backup's data cannot be read as of a point in time.
 
-    This applies to br log backups, and to backups whose metadata cannot be decrypted.
+    That is the case for a br log backup, which has only changes, and for a backup whose metadata
+    cannot be decrypted.
     """
     if backup.state is BackupState.ENCRYPTED:
         raise UsageError(f"{where}: backup {backup.name} is {backup.remark}")
@@ -321,7 +326,10 @@ def _age_order(backup: BackupSummary) -> tuple[bool, int, int, float, str]:
 
 
 def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
-    """Return whether `base`, which ends where `backup` starts, appears to be of the same data."""
+    """Return whether `base` could be the base of `backup`, judging by which data each one has.
+
+    The caller has already checked that `base` ends at the timestamp where `backup` starts.
+    """
     one, other = base.facts, backup.facts
     return (
         base.state is not BackupState.UNFINISHED
@@ -354,7 +362,10 @@ def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:
 
 
 def _is_older(base: BackupFacts, facts: BackupFacts) -> bool:
-    """Return whether `base` precedes the other backup, which rules out cycles in a chain."""
+    """Return whether `base` is older than the backup that `facts` describes.
+
+    Requiring this of every base backup prevents cycles in a backup chain.
+    """
     end_ts, start_ts = base.end_ts or 0, facts.start_ts or 0
     if facts.end_ts is None or end_ts < facts.end_ts:
         return base.kind != "incr" or (base.start_ts or 0) < end_ts

@@ -48,11 +48,12 @@ _NO_REPORT = "its report.json, which records the covered keys, is missing"
 class ChainLink(Struct, frozen=True):
     """The key ranges that one backup contributes to its backup chain.
 
-    `covered` lists the ranges that the backup contains, and `window` is the keys that were
-    requested. `lineages` record the state of the stores, and `contents` are digests of the chain's
-    data. `is_of_tables` marks a table backup taken by br, whose `window` is the keys of its tables.
-    Each entry of `possibly_new` has the keys of a table and the keys of its partitions that may be
-    newer than the base backup.
+    `window` is the keys that were requested, and `covered` lists the ranges that were backed up.
+    `lineages` and `contents` record store states and data digests, which later backups use to
+    detect changes.
+
+    `is_of_tables` marks a table backup taken by br. Each entry of `possibly_new` pairs the keys of
+    a table with the keys of those of its partitions that may be newer than the base backup.
     """
 
     name: str
@@ -71,7 +72,7 @@ class ChainLink(Struct, frozen=True):
 
     @property
     def in_full(self) -> KeySet:
-        """The keys that the backup covers without depending on a base."""
+        """The keys for which this backup has all data, so that no base backup is needed."""
         return KeySet.of(each.keys for each in self.covered if not each.start_ts)
 
 
@@ -98,10 +99,13 @@ class Hole(Struct, frozen=True):
 class ChainCoverage(Struct, frozen=True):
     """Describes which keys a backup chain can restore, and from which of its backups.
 
-    `complete_keys` can be restored as of the chain's end timestamp. `usable` has, for each backup,
-    the keys for which its files are used. `holes` are the gaps in the chain. `uncovered` are the
-    requested keys that no backup covers. `through` has the recovery points. `scope` is the keys of
-    the tables if br took the last backup, and otherwise all keys.
+    `complete_keys` can be restored as of the chain's end timestamp. `usable` has one key set per
+    backup: the keys to read from that backup. `holes` are keys that one backup left out, and
+    `uncovered` are requested keys that no backup has. `through` gives the timestamp up to which
+    each key has all its writes.
+
+    `scope` is all keys, unless br took the last backup. In that case it is the keys of that
+    backup's tables.
     """
 
     complete_keys: KeySet
@@ -195,10 +199,10 @@ def _is_own(meta: BackupMeta) -> bool:
 
 
 class ChainSoFar(Struct, frozen=True):
-    """The key coverage of a backup chain, accumulated from its first backup up to `last`.
+    """The running result while computing which keys a backup chain can restore, backup by backup.
 
-    `known` are the keys for which the chain has any data. `all_holes` are all gaps found so far,
-    including those that a later backup filled.
+    `last` is the most recently added backup. `known` are the keys for which the chain has any data.
+    `all_holes` are all gaps found so far, including those that a later backup filled.
     """
 
     last: ChainLink | None = None
@@ -208,7 +212,7 @@ class ChainSoFar(Struct, frozen=True):
     through: RecoveryPoints = NOT_COMPLETE
 
     def with_link(self, link: ChainLink) -> ChainSoFar:
-        """Return the coverage after adding the next backup."""
+        """Return a copy of this result that includes the next backup of the chain."""
         if link.is_of_tables:
             return self._within(link.window)._add_link(self._with_new_partitions(link))
         return self._add_link(link)
@@ -227,14 +231,14 @@ class ChainSoFar(Struct, frozen=True):
         return ChainSoFar(link, complete_keys, known, holes, self.through.after(link.covered))
 
     def _within(self, keys: KeySet) -> ChainSoFar:
-        """Return this coverage restricted to `keys`, the keys of the next br backup's tables."""
+        """Return a copy of this result that is limited to `keys`."""
         holes = tuple(replace(hole, keys=hole.keys & keys) for hole in self.all_holes)
         return replace(
             self, complete_keys=self.complete_keys & keys, known=self.known & keys, all_holes=holes
         )
 
     def _with_new_partitions(self, link: ChainLink) -> ChainLink:
-        """Return the next backup's coverage with newly added partitions marked as full data.
+        """Return `link` with the keys of newly added table partitions marked as fully backed up.
 
         A partition that was added after the base backup needs no data from earlier backups.
         """
@@ -270,7 +274,10 @@ class ChainSoFar(Struct, frozen=True):
 
 
 def chain_coverage(links: Sequence[ChainLink]) -> ChainCoverage:
-    """Combine the coverage of a chain's backups, oldest first."""
+    """Determine which keys a backup chain can restore from the key ranges of its backups.
+
+    `links` must be ordered oldest first.
+    """
     end = reduce(ChainSoFar.with_link, links, ChainSoFar())
     usable, left = [], end.complete_keys
     for link in reversed(links):

@@ -30,7 +30,10 @@ _NAME_IN_FOLDER = re.compile(
 
 
 class FileOrigin(Struct, frozen=True):
-    """The store and Region encoded in a file name; `cf` is empty if the name has none."""
+    """The store, Region and column family of a backup's SST file, as parsed from its name.
+
+    `cf` is empty if the name has no column family.
+    """
 
     store_id: int
     region_id: int
@@ -100,7 +103,7 @@ def file_column_family(file: BackupFile) -> str:
 
 
 def total(files: Iterable[BackupFile]) -> Totals:
-    """Return the summed statistics of `files`."""
+    """Add up the record counts and sizes of backup files."""
     totals = Totals()
     for file in files:
         totals = totals.plus(file)

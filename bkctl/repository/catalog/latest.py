@@ -10,11 +10,13 @@ from bkctl.repository.catalog.summary import BackupSummary
 
 
 def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
-    """Rank backups that contain the same commits by the state in which they saw their stores.
+    """Determine which backup is the newest among backups with the same committed transactions.
 
-    Dropped tables, imports and GC change a store without a commit, and the clock of the machine may
-    be wrong, so RocksDB's sequence numbers decide. The result maps each name to a number that is
-    larger for a later state. It is 0 for all backups of a tie that are not of the same stores.
+    Dropping tables, imports and GC change a store without a commit, and the machine's clock may be
+    wrong. The backups are therefore ranked by their stores' RocksDB sequence numbers.
+
+    Return a rank for each backup name, where larger means newer. Tied backups that are not of the
+    same stores all get 0.
     """
     ties: dict[tuple[int | None, int], list[BackupSummary]] = {}
     for backup in backups:
@@ -29,9 +31,8 @@ def store_states(backups: Iterable[BackupSummary]) -> dict[str, int]:
 
 
 def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
-    """Return the backups without br's per-database and per-table ones.
-
-    They are removed only if the list also has a backup of the entire cluster.
+    """Filter out br's backups of selected databases or tables if a cluster-wide
+    backup is present.
     """
     if not any(backup.facts.scope.is_unlimited for backup in backups):
         return backups
@@ -39,7 +40,10 @@ def without_br_subsets(backups: list[BackupSummary]) -> list[BackupSummary]:
 
 
 def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[BackupSummary]) -> None:
-    """Raise UsageError if `newest` and another backup of br have no database in common."""
+    """Raise UsageError if `latest` is ambiguous because br backups are of unrelated databases.
+
+    That is the case if `newest` has no database in common with one of the `others`.
+    """
     tables = newest.facts.scope.tables
     if tables is None or tables.is_cluster:
         return

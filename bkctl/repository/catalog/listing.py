@@ -48,7 +48,10 @@ class RootBackupDir(BackupDir):
 
 
 class Catalog(Struct, frozen=True):
-    """A repository's backups, sorted by name, and their chains; `url` is safe to display."""
+    """The list of a repository's backups, sorted by name, with the dependencies between them.
+
+    `url` is the repository URL, in a form that is safe to display.
+    """
 
     url: str
     backups: tuple[BackupSummary, ...]
@@ -66,7 +69,7 @@ class Catalog(Struct, frozen=True):
         return tuple(backup for backup in self.backups if backup.state is BackupState.DAMAGED)
 
     def of_store(self, store_id: int) -> Catalog:
-        """Return a catalog of one store's single-store backups and their base backups."""
+        """Return a catalog limited to the backups of only this store, and their base backups."""
         found: dict[str, BackupSummary] = {}
         for backup in self.backups:
             line = self.chains.ancestry(backup) if backup.is_of(store_id) else ()
@@ -81,12 +84,13 @@ class Catalog(Struct, frozen=True):
         prefer_whole: bool = False,
         store_id: int | None = None,
     ) -> list[BackupSummary]:
-        """Return the backup chain to restore for a name, `latest` (the default) or a timestamp.
+        """Choose the backup to restore, and return it together with the base backups that it needs.
 
-        `at` (a TSO) selects the newest backup that ends at or before it. Unless a name is
-        specified, `prefer_whole` prefers backups without key limits and `store_id` limits the
-        choice to one store. The chain may include corrupt backups. Raise UsageError if the backup
-        or one of its base backups is missing.
+        The backup is chosen by `name`, or as the newest one that ends at or before the TSO `at`. By
+        default, it is the newest backup. Unless a name is specified, `prefer_whole` prefers backups
+        of the entire key space, and `store_id` limits the choice to one store.
+
+        The result may include corrupt backups. Raise UsageError if a needed backup is missing.
         """
         chains = self.chains
         if at is not None:
@@ -104,9 +108,10 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
     ) -> tuple[str, ...]:
-        """Return warnings about the backups that `latest` or `at` skipped in favor of `chosen`.
+        """Return warnings about backups that were skipped when `chosen` was selected automatically.
 
-        They name backups of other scopes, and encrypted ones. There are none if `name` chose it.
+        The warnings name encrypted backups, and backups of other keys or tables. There are none if
+        the user specified the backup by name.
         """
         if name not in (None, LATEST):
             return ()
@@ -133,7 +138,7 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
     ) -> tuple[str, ...]:
-        """Return the names of corrupt backups that may be newer than the resolved `chain`."""
+        """Return the names of corrupt backups that may be newer than the chosen backup chain."""
         if name not in (None, LATEST):
             return ()
         end_ts = chain[-1].facts.end_ts or 0
@@ -152,11 +157,13 @@ def skipped_warning(name: str) -> str:
 
 
 def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
-    """Read the catalog of a repository, skipping directories with invalid backup names.
+    """List the backups of a repository and read a summary of each.
 
-    Corruption is reported in the summaries. Raise StorageError if the storage fails or does not
-    exist. With `to_show`, a directory that cannot be read is listed as corrupt instead, so that the
-    others can still be displayed; do not base decisions on such a catalog.
+    A corrupt backup is listed and marked as corrupt. Directories with invalid backup names are
+    skipped. Raise StorageError if the storage fails or does not exist.
+
+    With `to_show`, a directory that cannot be read is also marked as corrupt instead of causing an
+    error. Such a catalog is only suitable for display.
     """
     folders = [BackupDir(storage, name) for name in backup_folders(storage)]
     is_single = storage.stat(META_NAME) is not None

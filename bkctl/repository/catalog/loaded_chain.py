@@ -40,7 +40,7 @@ class LoadedBackup(Struct, frozen=True):
 
 
 class LoadedChain:
-    """The backups of a chain, oldest first. Their coverage is computed when it is first needed."""
+    """The loaded metadata of all backups in a backup chain, oldest first."""
 
     def __init__(
         self,

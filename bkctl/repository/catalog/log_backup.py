@@ -42,7 +42,7 @@ class LogRange(Struct, frozen=True):
 
 
 def list_log_files(storage: Storage, backup_dir: BackupDir, folder: str) -> dict[str, int]:
-    """Return the sizes of the files below `folder`, by their names in the log backup."""
+    """Map the name of each file in a log backup's subdirectory `folder` to its size."""
     prefix = backup_dir.object_name("")
     listed = storage.list(backup_dir.object_name(folder))
     return {info.name.removeprefix(prefix): info.size for info in listed}
@@ -91,8 +91,8 @@ def _read_checkpoint(backup_dir: BackupDir, name: str) -> int:
     data = _read_small(backup_dir, name)
     if len(data) != _CHECKPOINT_SIZE:
         raise CorruptionError(
-            f"{backup_dir.where}: {name} has {len(data)} bytes, but a checkpoint has 8; the log "
-            "backup is corrupt"
+            f"{backup_dir.where}: the checkpoint file {name} has {len(data)} bytes instead of 8; "
+            "the log backup is corrupt"
         )
     return int.from_bytes(data, "little")
 
@@ -104,7 +104,7 @@ def _read_truncation(backup_dir: BackupDir) -> int:
         return 0
     if not text.isdigit() or int(text) > MAX_TS:
         raise CorruptionError(
-            f"{backup_dir.where}: {LOG_TRUNCATION_NAME} is not a timestamp; the log backup is "
-            "corrupt"
+            f"{backup_dir.where}: the content of {LOG_TRUNCATION_NAME} is not a timestamp; the "
+            "log backup is corrupt"
         )
     return int(text)

@@ -29,15 +29,17 @@ _BUCKETS = 256
 
 
 class MetaTotals(Struct, frozen=True):
-    """The totals and properties of a backup; timestamps are TSOs and sizes are bytes.
+    """A summary of a backupmeta file: the backup's file count, sizes and header fields.
 
-    `families` are the column families of the RawKV ranges, and `window` is the RawKV range if there
-    is exactly one. `store_id` is the store in all file names, or None if they differ. `layout` is
-    defined in `bkctl.repository.backupmeta.br_compat`; `least_br` is the oldest br version that can
-    read the backup, or empty if all can. `is_partial` means that keys are missing because the store
-    was corrupt, and `is_own` that bkctl wrote the backup. `sha256` is the hash of backupmeta.
-    `tables` is the scope of a table backup taken by br. `is_log` marks a br log backup, which has a
-    start timestamp but no end.
+    Timestamps are TSOs, and sizes are in bytes. `sha256` is the hash of backupmeta. `store_id` is
+    the store that all file names refer to, or None if they differ.
+
+    For RawKV data, `families` are the column families, and `window` is the key range if there is
+    exactly one. For a table backup taken by br, `tables` lists its tables.
+
+    `layout` determines which br command can restore the backup. `least_br` is the oldest br version
+    that can read it, or empty if all can. `is_partial` means that keys are missing because the
+    store was corrupt. `is_own` means that bkctl wrote the backup. `is_log` marks a br log backup.
     """
 
     cluster_id: int
@@ -100,7 +102,10 @@ def read_meta_totals(backup_dir: BackupDir) -> MetaTotals:
 
 
 class _Sums:
-    """Sums the entries of a backupmeta, keeping only an 8-byte hash of each file name."""
+    """Adds up the file counts and sizes in a backupmeta without keeping its entries in memory.
+
+    Only an 8-byte hash of each file name is kept, to detect duplicates.
+    """
 
     def __init__(self) -> None:
         self.files = self.total_kvs = self.total_bytes = self.size = self.raw_ranges = 0
@@ -111,13 +116,16 @@ class _Sums:
         self._hashes = [array("Q") for _ in range(_BUCKETS)]
 
     def is_new(self, name: str) -> bool:
-        """Record the name and return True; `has_duplicate_names` detects duplicates later."""
+        """Remember a file name and always return True. Duplicates are detected after parsing."""
         number = hash(name) & 0xFFFFFFFFFFFFFFFF
         self._hashes[number % _BUCKETS].append(number)
         return True
 
     def has_duplicate_names(self) -> bool:
-        """Return whether a name occurred twice (false positive rate: 1e-7 per million names)."""
+        """Return whether the metadata listed a file name twice.
+
+        Only hashes are compared, so a false positive is possible (about 1e-7 for a million names).
+        """
         return any(
             first == second for bucket in self._hashes for first, second in pairwise(sorted(bucket))
         )

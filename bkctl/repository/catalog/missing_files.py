@@ -22,9 +22,10 @@ _SUFFIX = ".sst"
 def find_backups_with_missing_files(
     storage: Storage, backups: Iterable[BackupSummary]
 ) -> dict[str, BackupSummary]:
-    """Return the backups that have missing or truncated files, by name and marked as corrupt.
+    """Find the backups that have missing or truncated files.
 
-    Raise StorageError if the storage fails.
+    Return a mapping from each one's name to its summary, which is marked as corrupt. Raise
+    StorageError if the storage fails.
     """
     backups = list(backups)
     found = read_many(partial(_describe_missing_files, storage), backups)
@@ -36,7 +37,10 @@ def find_backups_with_missing_files(
 
 
 def _describe_missing_files(storage: Storage, backup: BackupSummary) -> str:
-    """Describe a backup's missing files; return "" if count and size match its metadata."""
+    """Return a message about a backup's missing files, or "" if none seem to be missing.
+
+    Only the number and the total size of the files are compared with the metadata.
+    """
     facts = backup.facts
     backup_dir = open_backup(storage, backup.name)
     files = backup_dir.list_files()

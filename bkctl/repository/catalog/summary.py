@@ -70,11 +70,12 @@ class BackupState(str, Enum):
 class Claim(Struct, frozen=True):
     """The contents of backup.lock: who started the backup, when, and with which settings.
 
-    Missing fields are empty, 0 or None. `window` is the range of raw user keys that the run was
-    limited to. `is_deleted` means that deletion has started, `is_of_several` that the backup covers
-    several stores, and `is_parted` that it is taken per store on several machines. `base` is the
-    base backup, and `merged` the last backup of the merged chain. `tables` are the table filters,
-    and `key_check` is a fingerprint of the encryption key.
+    Missing fields are empty, 0 or None. `window` is the key range that the run was limited to, and
+    `tables` are its table filters. `key_check` is a fingerprint of the encryption key. `base` names
+    the base backup. For a merge, `merged` names the last of the source backups.
+
+    `is_deleted` means that deletion has started. `is_of_several` means that the backup covers
+    several stores. `is_parted` means that the stores are backed up separately on several machines.
     """
 
     host: str = ""
@@ -162,12 +163,14 @@ class BackupFacts(Struct, frozen=True):
 
     @property
     def is_lacking(self) -> bool:
-        """Whether the backup may be missing some of the requested data."""
+        """Whether the backup may be missing some of the data that it was asked to back up."""
         return self.through == 0
 
     @property
     def reach(self) -> int:
-        """The earlier of the backup's end timestamp and its recovery point."""
+        """The TSO up to which the backup has all writes, or its end timestamp
+        if that is unknown.
+        """
         return min(self.end_ts or 0, self.through or self.end_ts or 0)
 
     @property
@@ -206,10 +209,10 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def as_of(self) -> int:
-        """The TSO that orders backups with the same recovery point.
+        """The TSO to use as a tie-breaker when sorting backups by the age of their data.
 
-        It is the backup's end timestamp. If that was still in the future when the backup was
-        created, the creation time is used instead.
+        It is normally the backup's end timestamp. If that was still in the future when the backup
+        was created, the creation time is used instead.
         """
         end_ts = self.facts.end_ts or 0
         if not 0 < self.created * 1000 < physical_ms(end_ts):
@@ -222,7 +225,7 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def weight(self) -> int:
-        """The size of the summary's text fields beyond a typical allowance, in bytes.
+        """An estimate of the extra memory, in bytes, that unusually long text in this summary uses.
 
         It is used to limit the memory needed for listing a repository.
         """
@@ -336,7 +339,7 @@ def _summarize_log(
 def _why_unfinished(
     backup_dir: BackupDir, claim: Claim | None, report: Report | None, remark: str
 ) -> str:
-    """Return the explanation that is listed for a directory without backupmeta.
+    """Return the remark that `bkctl list` shows for a backup directory without backupmeta.
 
     `remark` describes a problem that was already found in the directory, or is empty.
     """
@@ -361,7 +364,7 @@ def _completeness_remark(facts: BackupFacts, report: Report | None) -> str:
 
 
 def _with_stored_files(facts: BackupFacts, backup_dir: BackupDir) -> BackupFacts:
-    """Return an unfinished backup's facts with the count and size of its stored SST files."""
+    """Return `facts` with the number and size of the SST files that the backup has so far."""
     sizes = [info.size for info in backup_dir.list_files() if info.name.endswith(".sst")]
     return replace(facts, files=len(sizes), size=sum(sizes))
 
@@ -445,7 +448,10 @@ def _joined(texts: object) -> str:
 
 
 def _text(fields: dict[str, object], name: str) -> str:
-    """Return a string field, or the last item of a list field; empty if it is invalid."""
+    """Return the JSON field `name` as a string, or "" if it is invalid.
+
+    If the field is a list, its last item is used.
+    """
     value = fields.get(name, "")
     if isinstance(value, list) and value:
         value = value[-1]

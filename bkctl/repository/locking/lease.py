@@ -108,7 +108,9 @@ class RepositoryLock:
         self._renewed = self.timing.monotonic()
 
     def _take_over(self, seen: bytes, holder: Holder) -> bool:
-        """Replace a dead holder with `holder`; return False if another run did so first."""
+        """Take over the lock from a process that has died. Return False if
+        another run was faster.
+        """
         self._begin(holder)
         try:
             self._storage.exchange(self.of.name, seen, self._content)
@@ -122,11 +124,13 @@ class RepositoryLock:
         return True
 
     def find_dead(self, *, as_rival: bool = False) -> bytes | None:
-        """Return the contents of the lock file if its holder is dead, or None if there is no lock.
+        """Check for a stale lock, which is one whose holder is no longer running.
 
-        With `as_rival`, a lock that another run is removing also counts as absent. A lock that
-        looks stale is watched for up to `dead_after` seconds. Raise RepositoryLockedError if the
-        holder is alive.
+        Return the contents of the stale lock file, or None if there is no lock. Raise
+        RepositoryLockedError if the holder is alive. Deciding this may take up to `dead_after`
+        seconds.
+
+        With `as_rival`, also return None if another run is already removing the lock.
         """
         seen = self._read()
         if seen is None or (as_rival and parse_holder(seen).is_clearing):
@@ -155,7 +159,11 @@ class RepositoryLock:
             return None
 
     def _is_dead(self, holder: Holder, seen: bytes) -> bool:
-        """Return True if the holder is dead, False if the lock is gone; raise if it is alive."""
+        """Determine whether the process that holds the lock has died, and return True if so.
+
+        Return False if the lock disappears in the meantime. Raise RepositoryLockedError if the
+        process is alive.
+        """
         life = holder.life()
         if life is Life.ALIVE:
             raise self._locked(holder)

@@ -38,7 +38,10 @@ _MAX_SLEEP = 1.0
 
 
 def of_store(cluster_id: int, store_id: int) -> Lockable:
-    """Return the lock for backups of one store; `store_id` is 0 for a cluster or if unknown."""
+    """Describe the repository lock that a backup of this store must hold.
+
+    `store_id` is 0 for a backup of an entire cluster, or if the store is unknown.
+    """
     whose = f"store {store_id}" if store_id else "the cluster"
     return Lockable(
         f"{LOCKS_FOLDER}/store-{cluster_id}-{store_id}.lock",
@@ -48,7 +51,10 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
 
 
 def pins_and_tags_lock() -> Lockable:
-    """Return a new lock for changing pins and tags, which conflicts only with bkctl.lock."""
+    """Describe the repository lock that a run must hold to change pins and tags.
+
+    It conflicts only with the repository-wide lock, bkctl.lock.
+    """
     name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
 
@@ -173,9 +179,9 @@ class LockAcquirer:
 
 
 class _HeartbeatThread(threading.Thread):
-    """A thread that renews a lock until it is stopped, and then releases it.
+    """A background thread that renews a repository lock until it is stopped, and then releases it.
 
-    It keeps a slow storage from delaying the run's work or its exit.
+    Using a thread keeps slow storage from delaying the run's work or its exit.
     """
 
     def __init__(self, lock: RepositoryLock) -> None:

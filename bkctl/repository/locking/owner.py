@@ -30,7 +30,7 @@ _MAX_PID = (1 << 31) - 1
 
 
 class Life(Enum):
-    """Whether a process has provably exited, is provably running, or neither."""
+    """The state of the process that holds a repository lock: exited, running or unknown."""
 
     GONE = "gone"
     ALIVE = "alive"

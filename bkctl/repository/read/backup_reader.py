@@ -35,10 +35,10 @@ _Pairs = Iterator[tuple[bytes, bytes]]
 
 
 class Version(Struct, frozen=True):
-    """The version of a raw user key in a backup; `value` is None if the key is deleted.
+    """The state of one key as recorded in a backup: its value, or None if it was deleted.
 
-    `commit_ts` is a TSO, 0 if unknown. `expiry` is the Unix second at which a RawKV TTL ends, 0 for
-    never. `has_expired` means that the TTL had ended by the time of the backup.
+    `commit_ts` is a TSO, or 0 if unknown. `expiry` is the Unix time at which a RawKV key expires,
+    or 0 for never. `has_expired` means that the key had already expired when the backup was taken.
     """
 
     key: bytes
@@ -49,7 +49,7 @@ class Version(Struct, frozen=True):
 
 
 class Versions(Protocol):
-    """A source of the key versions in one backup."""
+    """The interface for reading the values and deletions that one backup contains, in key order."""
 
     def versions(self, start: bytes, end: bytes, *, ahead: bool = True) -> Iterator[Version]:
         """Yield the versions of the raw user keys in [start, end), in key order.
@@ -60,7 +60,7 @@ class Versions(Protocol):
 
 
 class _Files:
-    """Reads the files of one column family, which it keeps in key order."""
+    """Reads a backup's SST files of one column family, in key order."""
 
     def __init__(
         self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None
@@ -140,15 +140,19 @@ class BackupSnapshot:
                     default = self._defaults.get(file.start_key)
                     if default is None:
                         raise CorruptionError(
-                            f"{file.name}: the backup has no default CF file for the values of "
-                            "this file, so the backup is corrupt"
+                            f"{file.name}: the backup is corrupt: this write CF file refers to "
+                            "values in the default CF, but the backup has no default CF file for "
+                            "its key range"
                         )
                     long_values = self._writes.entries(default, wanted, opened, ahead=ahead)
                 yield Version(raw_key, _find(long_values, wanted, file.name), commit_ts)
 
 
 class RawSnapshot:
-    """Reads the key-value pairs of a RawKV backup, marking those expired by `end_ts` (a TSO)."""
+    """Reads the key-value pairs of a RawKV backup.
+
+    A pair is marked as expired if its TTL had ended by the TSO `end_ts`.
+    """
 
     def __init__(
         self,
@@ -158,7 +162,7 @@ class RawSnapshot:
         api_version: int,
         end_ts: int,
     ) -> None:
-        """Read from `files`, all of the backup's files of one column family."""
+        """Prepare to read `files`, which must be all of the backup's files of one column family."""
         self._files = _Files(backup_dir, files, cipher)
         self._api_version = api_version
         self._expired_by = expired_by(end_ts, api_version)
@@ -220,9 +224,9 @@ def versions_of_chain(
 def _numbered(
     backup: Versions, usable: KeySet, number: int
 ) -> Iterator[tuple[bytes, int, Version]]:
-    """Yield a backup's versions of the `usable` keys as (key, number, version) tuples.
+    """Yield one backup's versions of the keys in `usable`, as (key, `number`, version) tuples.
 
-    `number` is passed through, to order the backups when their streams are merged.
+    `number` decides which backup comes first when several have a version of the same key.
     """
     for keys in usable.ranges:
         for version in backup.versions(keys.start_key, keys.end_key):

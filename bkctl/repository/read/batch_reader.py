@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class _RecordLayer(Struct, frozen=True):
-    """One backup of the chain, and the raw user keys for which its files are used."""
+    """One backup of a backup chain, together with the keys that are to be read from it."""
 
     backup_dir: BackupDir
     files: dict[str, BackupFile]
@@ -82,7 +82,7 @@ class ChainRecords:
         return ChainScan(self._tables, list(self._pieces(lower, upper)))
 
     def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
-        """Split a data key range wherever the set of backups to read from changes.
+        """Split a key range into subranges that are each read from a fixed set of backups.
 
         Yield the lower key, the upper key and the backup indexes of each subrange.
         """
@@ -126,7 +126,9 @@ class ChainScan:
 
 
 class _File(LiveFile, frozen=True):
-    """A backup's SST file, described as a RocksDB file so that the store scanner can read it."""
+    """Presents a backup's SST file as a file of a RocksDB store, so the store
+    scanner can read it.
+    """
 
     stored_as: str = ""
 

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
 
 class KeyState(str, Enum):
-    """The result of looking up a key in a chain."""
+    """The status of a key that was looked up in a backup chain, such as whether it was found."""
 
     FOUND = "found"
     DELETED = "deleted"
@@ -89,10 +89,10 @@ class Answer(Struct, frozen=True):
 
 
 class ChainReader:
-    """Looks up and scans keys as of the end of a chain.
+    """Reads keys from a backup chain, as they would be after restoring the chain.
 
-    `passed_over` names corrupt backups that may be newer. `warnings` are about other backups that
-    were skipped in favor of this chain.
+    `passed_over` names corrupt backups that may be newer than the chain. `warnings` are about other
+    backups that were skipped when this chain was chosen.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class ChainReader:
 
     @property
     def all_warnings(self) -> list[str]:
-        """All warnings about backups that the choice of this chain skipped."""
+        """All warnings about backups that were skipped when this backup chain was chosen."""
         return [*map(skipped_warning, self.passed_over), *self.warnings]
 
     @property
@@ -187,9 +187,9 @@ class ChainReader:
             return self.found_tables.of(table_id)
 
     def named_keys(self, *texts: str) -> NamedKeys:
-        """Look up the tables named in the key expressions `texts`, and return a parser for them.
+        """Return a parser for key arguments that may refer to TiDB tables by name.
 
-        Table names are resolved as of the end of the backup chain.
+        The tables named in `texts` are looked up as of the end of the backup chain.
         """
         with self._reporting_corruption():
             return self.found_tables.named(texts)
@@ -210,9 +210,10 @@ class ChainReader:
         return SchemaReader(partial(pairs_of_chain, layers))
 
     def not_covered(self, start: bytes, end: bytes) -> KeySet:
-        """Return the keys of `[start, end)` that the chain does not cover.
+        """Return the keys in `[start, end)` for which the backup chain has no complete data.
 
-        For an unlimited range, return only the chain's gaps.
+        If the range is the entire key space and the chain is not partial, return only the keys that
+        one of its backups left out.
         """
         with self._reporting_corruption():
             if not start and not end and not self.is_partial:
@@ -229,7 +230,10 @@ class ChainReader:
         )
 
     def _is_spanned_by_file(self, raw_key: bytes) -> bool:
-        """Return whether the chain is a single full backup with a file whose range has the key."""
+        """Return whether `raw_key` is in the key range of one of the backup's SST files.
+
+        The result is False unless the chain consists of a single full backup.
+        """
         return (
             len(self._layers) == 1
             and not self.is_partial

@@ -58,10 +58,11 @@ class BackupDetails(Struct, frozen=True):
 
 
 def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> BackupDetails:
-    """Return the details of the backup called `name`, reading only the end of one SST file.
+    """Collect the details of the backup called `name` for display.
 
-    For `latest`, `store_id` limits the choice to one store. Raise UsageError if the backup does not
-    exist, and StorageError if the storage fails.
+    Apart from metadata, only the end of one SST file is read. For `latest`, `store_id` limits the
+    choice to one store. Raise UsageError if the backup does not exist, and StorageError if the
+    storage fails.
     """
     catalog = read_catalog(storage)
     summary = catalog.chains.look_up(name, store_id=store_id)

@@ -44,9 +44,10 @@ class _TableSchema(Struct, frozen=True):
 
 
 class _GroupKey(Struct, frozen=True):
-    """The key by which lookup results are batched: their table, and whether they are rows.
+    """Identifies the keys read from a backup that can be decoded together in one batch.
 
-    `table_id` is None for keys that belong to no table.
+    Such keys belong to the same table, and either all or none of them are rows. `table_id` is None
+    for keys that belong to no table.
     """
 
     table_id: int | None = None
@@ -54,7 +55,7 @@ class _GroupKey(Struct, frozen=True):
 
 
 class RowReader:
-    """Decodes the lookup results that are table rows.
+    """Decodes key-value pairs that were read from a backup into TiDB table rows.
 
     As a side effect, the chain reader learns the names of the tables that the keys belong to.
     """
@@ -108,7 +109,7 @@ class RowReader:
 
 
 def _groups(answers: Iterable[Answer]) -> Iterator[tuple[_GroupKey, list[Answer]]]:
-    """Group consecutive key lookup results of the same table into batches for row decoding."""
+    """Split the keys read from a backup into batches of consecutive keys of the same table."""
     group: list[Answer] = []
     size, of = 0, _GroupKey()
     try:

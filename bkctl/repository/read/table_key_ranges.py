@@ -45,7 +45,10 @@ def tables_named_in(backup_dir: BackupDir, limit: int | None = None) -> Iterator
 
 
 def tables_in(schemas: Iterable[bytes], where: str) -> Iterator[TableInfo]:
-    """Yield the tables of encoded Schema messages, skipping those of empty databases."""
+    """Yield the tables that backupmeta's encoded schema entries describe.
+
+    Entries that describe an empty database are skipped.
+    """
     for encoded in schemas:
         schema = parsed(backup_pb2.Schema, encoded, where)
         if schema.table:
@@ -67,9 +70,10 @@ def databases_named_in(backup_dir: BackupDir) -> list[DatabaseInfo]:
 
 
 def tables_at_end(schemas: SchemaReader, newest: BackupDir) -> Iterator[TableInfo]:
-    """Iterate over the tables at the end of a backup chain, using its TiDB meta keys.
+    """Iterate over the TiDB tables that exist at the end timestamp of a backup chain.
 
-    Backups taken by br have no meta keys, so their tables are read from the backup metadata.
+    The tables are read from the TiDB meta keys in the chain. Backups taken by br have no meta keys,
+    so their tables are read from the backup metadata.
     """
     return schemas.all_tables() if schemas.databases else tables_named_in(newest)
 

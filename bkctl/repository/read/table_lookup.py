@@ -28,18 +28,18 @@ _MAX_DATABASES = 16
 
 
 class ChainTables:
-    """Finds the tables of a backup chain; `names` collects the names of those found so far.
+    """Looks up the TiDB tables of a backup chain by ID or by name.
 
-    Errors from reading the chain propagate.
+    `names` collects the names of the tables found so far. Errors from reading the chain propagate.
     """
 
     def __init__(
         self, newest: BackupDir, notes: TableNotes | None, open_schemas: Callable[[], SchemaReader]
     ) -> None:
-        """Prepare to search the metadata of the `newest` backup, and then the TiDB meta keys.
+        """Prepare to look up tables, first in backupmeta and then in the backed-up TiDB meta keys.
 
-        `notes` is the table metadata of that backup. `open_schemas` opens the meta keys of the
-        chain.
+        `newest` is the last backup of the chain, and `notes` is its table metadata. `open_schemas`
+        opens the meta keys of the chain.
         """
         self._newest, self._notes, self._open_schemas = newest, notes, open_schemas
         self._by_id: dict[int, TableInfo | None] = {}
@@ -62,9 +62,10 @@ class ChainTables:
         return self._by_id[table_id]
 
     def named(self, texts: Sequence[str]) -> NamedKeys:
-        """Look up the tables named in the key expressions `texts`, and return a parser for them.
+        """Return a parser for key arguments that may refer to TiDB tables by name.
 
-        Raise UsageError if the backup has no TiDB schemas.
+        The tables named in `texts` are looked up in the backup chain. Raise UsageError if the
+        backup has no TiDB schemas.
         """
         if self._notes is None or self._schemas.databases:
             names = NamedKeys.read(self._schemas, texts)

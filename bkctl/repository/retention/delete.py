@@ -113,7 +113,7 @@ def _chain_health(chains: Chains, backup: BackupSummary) -> int:
 
 
 def _needed(chains: Chains, backup: BackupSummary, names: Iterable[str]) -> str:
-    """Return the nearest backup in `names` that `backup` depends on."""
+    """Return the closest base backup of `backup`, direct or indirect, that is in `names`."""
     first = chains.find_base(backup) if backup.state is BackupState.UNFINISHED else backup
     going = set(names)
     return next(each.name for each in chains.ancestry(first) if each.name in going)

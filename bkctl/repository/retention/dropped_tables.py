@@ -31,7 +31,7 @@ _HISTORY_TABLE = "mysql.tidb_ddl_history"
 
 
 class _Dropped(Struct):
-    """The IDs of the tables and databases that the DDL jobs recorded in a backup dropped.
+    """The IDs of dropped tables and databases, according to the DDL jobs in one backup.
 
     `has_recovery` means that one of the jobs was a RECOVER or FLASHBACK, which undoes a drop.
     """
@@ -99,7 +99,7 @@ class DropHistory:
         return dropped
 
     def _read_history(self, name: str) -> Iterator[DdlJob]:
-        """Yield the jobs of a full backup's history table, in the order of their IDs."""
+        """Yield the DDL jobs from TiDB's DDL history table in a full backup, ordered by job ID."""
         from bkctl.tidb.row.decode import text_in_row
 
         chain = open_chain(self._storage, name, cipher=self._storage.meta_cipher)

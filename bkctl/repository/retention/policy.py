@@ -41,7 +41,10 @@ _MAX_CLOCK_SKEW = 3600  # tolerated clock skew, in seconds
 
 
 class RetentionPolicy(Struct, frozen=True):
-    """The retention rules; 0 or None disables a rule. `within` is in seconds."""
+    """The rules that decide which backups `bkctl prune` keeps.
+
+    A value of 0 or None disables a rule. `within` is in seconds.
+    """
 
     last: int = 0
     daily: int = 0
@@ -61,10 +64,10 @@ WasDropped = Callable[[ScopedTable, BackupSummary], bool]
 
 
 class Verdict(Struct, frozen=True):
-    """The retention decision for one backup, which is deleted if `reasons` to keep it is empty.
+    """The decision whether the retention policy keeps one backup.
 
-    `warning` is set if the backup is kept only because newer backups of the same databases are
-    missing some of its tables.
+    `reasons` lists why the backup is kept. If it is empty, the backup is deleted. `warning` is set
+    if the backup is kept only because newer backups are missing some of its tables.
     """
 
     backup: BackupSummary
@@ -128,7 +131,7 @@ def _end_ts(backup: BackupSummary) -> int:
 
 
 def _effective_ts(backup: BackupSummary) -> int:
-    """Return the timestamp by which retention dates a backup: its recovery point or its end."""
+    """Return the TSO that the retention rules use as the time of a backup's data."""
     return backup.facts.reach or _end_ts(backup)
 
 
@@ -142,11 +145,12 @@ def judge(
     now: float = math.inf,
     was_dropped: WasDropped = lambda table, backup: False,
 ) -> list[Verdict]:
-    """Apply `policy` and return a verdict for each finished backup, oldest first.
+    """Decide which finished backups the retention policy keeps, and return the verdicts oldest
+    first.
 
-    The base backups of the resumable `unfinished` runs are kept. With `store_id`, backups of other
-    stores are kept. `held` maps backup names to the reason why they cannot be deleted yet. `now` is
-    in Unix seconds.
+    Backups that an `unfinished` run needs in order to resume are kept. With `store_id`, backups of
+    other stores are kept too. `held` maps backup names to the reason why they cannot be deleted
+    yet. `now` is in Unix seconds.
     """
     finished = [
         backup for backup in chains.oldest_first if backup.state is not BackupState.UNFINISHED
@@ -218,7 +222,10 @@ def _kept_for_tables(
 
 
 def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None, now: float) -> str:
-    """Return why a backup is kept without counting towards any rule; "" if the rules apply."""
+    """Return why a backup is exempt from the retention rules, or "" if it is not.
+
+    An exempt backup is kept, and does not count towards the number of backups to keep.
+    """
     if why := why_not_restorable(chains, backup):
         return why
     if backup.facts.is_partial:
@@ -247,7 +254,10 @@ def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
 
 
 def _newness(chains: Chains, backup: BackupSummary) -> tuple[object, ...]:
-    """Return a sort key by recency; on a tie a full backup wins, because it needs no base."""
+    """Return a sort key that orders backups by how recent their data is.
+
+    On a tie, a full backup counts as newer, because it needs no base backup.
+    """
     recency = _effective_ts(backup), chains.store_state(backup), backup.as_of, _end_ts(backup)
     return *recency, backup.facts.kind != "incr", backup.created, backup.name
 
@@ -301,7 +311,10 @@ def _newest_of_periods(
     period_of: Callable[[datetime], str],
     ts_of: Callable[[BackupSummary], int],
 ) -> dict[str, BackupSummary]:
-    """Return the newest backup of each of the last `count` periods that have a backup."""
+    """Return the newest backup per calendar period, such as a day or a week.
+
+    Only the last `count` periods that have a backup are considered.
+    """
     found: dict[str, BackupSummary] = {}
     for backup in newest_first:
         period = period_of(to_datetime(ts_of(backup)))

@@ -40,7 +40,7 @@ _ACTIVE_PART_SECONDS = 600
 
 
 class DirectoryKind(str, Enum):
-    """The classification of a repository directory for pruning."""
+    """What a directory in a repository holds, which determines how `bkctl prune` treats it."""
 
     BACKUP = "backup"
     DAMAGED = "damaged"
@@ -88,7 +88,7 @@ class PrunePlan(Struct, frozen=True):
         return tuple(decision for decision in reversed(self.decisions) if not decision.is_kept)
 
     def of(self, *kinds: DirectoryKind) -> tuple[Decision, ...]:
-        """Return the decisions for directories of these kinds."""
+        """Return the keep-or-delete decisions for the specified kinds of directory."""
         return tuple(decision for decision in self.decisions if decision.kind in kinds)
 
 
@@ -185,9 +185,10 @@ def classify_finished(backup: BackupSummary) -> DirectoryKind:
 def _judge_with_file_check(
     storage: Storage, catalog: Catalog, judged: Callable[[Chains], list[Verdict]]
 ) -> tuple[Catalog, list[Verdict]]:
-    """Apply retention so that no backup is deleted in favor of one with missing files.
+    """Apply the retention rules, and check that the backups to keep still have all their files.
 
-    Return the catalog, with such backups marked as corrupt, and the verdicts.
+    A backup with missing files is marked as corrupt, and the rules are applied again. This keeps an
+    intact backup from being deleted in its place. Return the updated catalog and the verdicts.
     """
     backups = {backup.name: backup for backup in catalog.backups}
     counted: set[str] = set()
@@ -262,7 +263,11 @@ def _judge_unfinished(
 
 
 def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
-    """Return whether a per-store backup recently renewed one of the locks in `objects`."""
+    """Return whether one of the stores of a backup is still being backed up.
+
+    `objects` are the files in the backup's directory. A recently renewed lock file among them shows
+    that a run is active.
+    """
     return any(
         _PART_LOCK.search(info.name) and abs(now - info.modified) < _ACTIVE_PART_SECONDS
         for info in objects
@@ -270,7 +275,10 @@ def is_store_backup_running(objects: Iterable[ObjectInfo], now: float) -> bool:
 
 
 def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str]:
-    """Classify a directory without backupmeta: return its kind, whether to keep it, and why."""
+    """Decide how pruning treats a directory that has no backupmeta.
+
+    Return the kind of the directory, whether to keep it, and the reason.
+    """
     if backup.claim is None:
         return DirectoryKind.OTHER, True, "not a backup written by bkctl or br; never pruned"
     if backup.claim.is_deleted:
