@@ -43,7 +43,10 @@ _HASHED = b"bkctl content key"
 
 @dataclass(frozen=True, slots=True)
 class Cipher:
-    """An encryption method from `ALL_KEY_SIZES` and its key. The repr omits the key."""
+    """An encryption method, such as `aes256-ctr`, together with its key.
+
+    The repr omits the key.
+    """
 
     method: str
     key: bytes = field(repr=False)
@@ -63,7 +66,10 @@ class Cipher:
         Raises UsageError if this machine's OpenSSL does not support the encryption method.
         """
         if len(iv) != IV_SIZE:
-            raise ValueError(f"the encryption IV has {len(iv)} bytes instead of {IV_SIZE}")
+            raise ValueError(
+                f"the encryption initialization vector (IV) is invalid: it has {len(iv)} "
+                f"bytes instead of {IV_SIZE}"
+            )
         block, inside = divmod(offset, _BLOCK_SIZE)
         counter = (int.from_bytes(iv, "big") + block) % (1 << 8 * IV_SIZE)
         algorithm = SM4(self.key) if self.method == SM4_CTR else AES(self.key)
@@ -71,14 +77,18 @@ class Cipher:
             context = BlockCipher(algorithm, CTR(counter.to_bytes(IV_SIZE, "big"))).encryptor()
         except UnsupportedAlgorithm:
             raise UsageError(
-                f"{self.method}: the OpenSSL used by this machine's cryptography library does not "
-                "support this cipher; run bkctl on a machine that supports it"
+                f"{self.method}: this machine's OpenSSL library does not support this cipher; run "
+                "bkctl on a machine that supports it"
             ) from None
         context.update(bytes(inside))
         return context
 
     def begin_file(self) -> tuple[bytes, CipherContext]:
-        """Return a random IV for a new file, and a context that encrypts it from the start."""
+        """Start encrypting a new file.
+
+        Returns two values: a random initialization vector, and the context that encrypts the file
+        from its first byte.
+        """
         iv = new_iv()
         return iv, self.at(iv, 0)
 
@@ -89,10 +99,10 @@ class Cipher:
 
     @property
     def content_key(self) -> bytes:
-        """A key, derived from the encryption key, for computing keyed hashes of unencrypted backup
-        data.
+        """A secret key for hashing backup data, which is derived from the encryption key.
 
-        The derived key reveals nothing about the encryption key.
+        It is used for keyed hashes of the unencrypted data, and reveals nothing about the
+        encryption key.
         """
         return hmac.new(self.key, _HASHED, hashlib.sha256).digest()
 
@@ -126,7 +136,10 @@ def make_cipher(
             "--crypter.method aes256-ctr"
         )
     if method not in METHODS:
-        raise UsageError(f"--crypter.method {method!a}: choose one of {', '.join(METHODS)}")
+        raise UsageError(
+            f"--crypter.method {method!a}: the encryption method is unknown; choose one of "
+            f"{', '.join(METHODS)}"
+        )
     if method == PLAINTEXT:
         if key is not None or key_file is not None:
             raise UsageError(
@@ -153,7 +166,7 @@ def _read_key_file(path: Path, warn: Callable[[str], None]) -> str:
         mode = path.stat().st_mode
     except UnfitFileError as e:
         raise UsageError(
-            f"--crypter.key-file {path}: not a usable key file ({e.strerror})"
+            f"--crypter.key-file {path}: this is not a usable key file ({e.strerror})"
         ) from None
     except OSError as e:
         raise UsageError(f"--crypter.key-file {path}: cannot be read ({e.strerror})") from None

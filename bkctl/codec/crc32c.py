@@ -17,7 +17,10 @@ def crc32c(content: bytes | memoryview, before: int = 0) -> int:
 
 
 def masked_crc32c(content: bytes | memoryview) -> int:
-    """Return the masked CRC-32C that RocksDB stores for `content`."""
+    """Return the CRC-32C of `content` in the form in which RocksDB stores checksums.
+
+    RocksDB "masks" a CRC by rotating its bits and adding a constant.
+    """
     crc = iscsi(content)
     return ((crc >> 15 | crc << 17) + _MASK_DELTA) & _U32
 

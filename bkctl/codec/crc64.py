@@ -33,15 +33,16 @@ _CACHED = 256 << 10
 
 
 def crc64(data: bytes) -> int:
-    """Return the CRC-64/XZ of `data` (reflected 0xC96C5795D7870F42, init and xorout all ones)."""
+    """Return the 64-bit checksum of `data`, using the CRC-64/XZ algorithm."""
     return xz(data)
 
 
 def xored_crcs(heads: U64, head_lengths: I64, tails: ByteStrings) -> int:
-    """Compute the CRC-64/XZ of each of one or more messages, and return the XOR of the CRCs.
+    """Compute the CRC-64/XZ of each of one or more byte strings, and return the XOR of the results.
 
-    Message `i` is the first `head_lengths[i]` bytes of the row `heads[i]`, followed by `tails[i]`.
-    Each row of `heads` has at least one 64-bit word, in memory order, and is padded with zeros.
+    Each string is passed in two pieces. String `i` starts with the first `head_lengths[i]` bytes of
+    the matrix row `heads[i]`, and continues with `tails[i]`. Each row of `heads` has at least one
+    64-bit word, in memory order, and is padded with zeros.
     """
     lengths, total = head_lengths + tails.lengths, 0
     if int(lengths.max()) > _LONG:
@@ -65,9 +66,10 @@ def _linear(data: bytes | memoryview) -> int:
 
 
 def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
-    """Return the contribution of the messages' first bytes (`heads`) to the XOR of their CRC-64s.
+    """Compute the share of a combined CRC-64 that comes from the first bytes of each byte string.
 
-    Each row of `heads` is treated as if zeros followed it up to its message's length in `lengths`.
+    Each row of `heads` holds one string's first bytes. The rest of the string, up to its length in
+    `lengths`, is treated as zeros.
     """
     longest, columns = int(lengths.max()), transposed(heads)
     if int(lengths.min()) == longest:
@@ -82,10 +84,10 @@ def _linear_crc_of_heads(heads: U64, lengths: I64) -> int:
 
 
 def _xor_at_offsets(columns: U64, starts: I64, size: int) -> U8:
-    """XOR the first bytes of many messages into one zeroed buffer, and return the buffer.
+    """XOR many short byte strings into a new buffer of zeros, each at its own offset.
 
-    Message `j` is placed at offset `starts[j]`, and `columns[i][j]` is its 64-bit word number `i`.
-    Its first word is inverted, to account for the initial value of CRC-64/XZ.
+    String `j` is placed at offset `starts[j]`, and `columns[i][j]` is its 64-bit word number `i`.
+    Its first word is inverted, to account for the initial value of CRC-64/XZ. Returns the buffer.
     """
     counts = np.bincount(starts)
     places = counts.nonzero()[0]
@@ -145,5 +147,8 @@ def _linear_crc_of_suffixes(data: U8, starts: I64, skipped: I64, least: int, mos
 
 @lru_cache(32)
 def _suffix_masks(width: int, most: int) -> U8:
-    """Return masks of `width` bytes; row `i` (0 to `most`) has `i` zero bytes, then 0xFF bytes."""
+    """Return a table of byte masks that clear the first bytes of a `width`-byte row.
+
+    Mask `i` has `i` zero bytes followed by 0xFF bytes, for `i` from 0 to `most`.
+    """
     return ~prefix_masks(width)(np.arange(most + 1))

@@ -22,7 +22,7 @@ def escaped(data: bytes) -> str:
 
 
 def in_hex(strings: ByteStrings) -> ByteStrings:
-    """Convert every string to upper-case hexadecimal, two digits per byte."""
+    """Convert each byte string of a batch to upper-case hexadecimal, two digits per byte."""
     import numpy as np
 
     from bkctl.codec.strings import ByteStrings

@@ -32,9 +32,10 @@ class FieldError(ValueError):
 
 
 class Written(type):
-    """The metaclass of types whose JSON form differs from their form in memory.
+    """The metaclass for struct field types that must be converted when they are read from JSON.
 
-    `read` converts the JSON value, and `plain` is the type of the value in memory.
+    An example is `Hex`, which is a string in JSON and bytes in memory. `read` performs the
+    conversion, and `plain` is the type of its result.
     """
 
     plain: type
@@ -58,7 +59,10 @@ else:
 
 
 def decode(data: bytes, wanted: type[_T], most: int = MAX_VALUES) -> _T:
-    """Parse JSON with at most `most` values as type `wanted`; raise ValueError if it is invalid."""
+    """Parse the JSON document `data` into an object of the type `wanted`.
+
+    Raises ValueError if the document is invalid or contains more than `most` values.
+    """
     return convert(loads(data, most), wanted)
 
 

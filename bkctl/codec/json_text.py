@@ -37,7 +37,10 @@ class JsonLimitError(ValueError):
 
 
 def loads(data: bytes, most: int = MAX_VALUES) -> object:
-    """Parse a JSON document that has at most `most` values and at most as many keys."""
+    """Parse a JSON document, rejecting one that is too large.
+
+    The document may contain at most `most` values and at most `most` object keys.
+    """
     values = sum(map(data.count, (b",", b"[", b"{")))
     if values > most:
         raise JsonLimitError(
@@ -51,7 +54,10 @@ def loads(data: bytes, most: int = MAX_VALUES) -> object:
 
 
 def _parse_int(digits: str) -> int | float:
-    """Parse an integer; return a float if it exceeds 64 bits, so that integer fields reject it."""
+    """Parse an integer in a JSON document.
+
+    A number that exceeds 64 bits is returned as a float, so that integer fields reject it.
+    """
     number = int(digits)
     return number if -(1 << 63) <= number < 1 << 64 else float(digits)
 
@@ -96,11 +102,12 @@ class RawList:
 
 
 def read_members(stream: ByteStream, list_bytes: int) -> Iterator[tuple[str, object]]:
-    """Yield the (name, value) members of the JSON object in `stream`, with lists as RawList.
+    """Read a JSON object from `stream`, and yield the name and value of each field.
 
-    A list larger than `list_bytes` is skipped and yielded as empty. Raises ValueError if the stream
-    is not exactly one JSON object, or if the retained lists have more than MAX_ENTRIES entries in
-    total.
+    A list is yielded unparsed, as a RawList. It is left empty if it is larger than `list_bytes`.
+
+    Raises ValueError if the stream is not exactly one JSON object, or if the lists that are kept
+    have more than MAX_ENTRIES entries in total.
     """
     text, entries = _Text(stream), 0
     text.expect(b"{")
@@ -150,7 +157,7 @@ def _read_list(text: _Text, list_bytes: int, entries: int) -> RawList:
 
 
 class _Text:
-    """A cursor over streamed JSON text that buffers only as much as it needs."""
+    """A reader that steps through the JSON text in a stream, buffering only as much as it needs."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream

@@ -59,9 +59,9 @@ class BrokenLogError(Exception):
 class LogRecord(Struct, frozen=True):
     """A record that was read from a RocksDB WAL or MANIFEST file.
 
-    If `kind` is FULL, `payload` is the complete data of the record. Any other kind is a control
-    record, such as the compression setting. `end` is the file offset up to which all records have
-    been read completely.
+    An ordinary data record has the `kind` FULL, and `payload` is its complete data. Other kinds
+    hold settings of the file, such as its compression. `end` is the file offset up to which all
+    records have been read completely.
     """
 
     kind: int
@@ -182,9 +182,9 @@ def read_records(
         if torn_tail_ok:
             return
         raise TornTailError(
-            f"{path}: ends in the middle of a record at offset {e.offset}: the file was "
-            "truncated, or the machine lost power while writing it; use --recovery point-in-time "
-            "to drop the incomplete record, as TiKV would"
+            f"{path}: ends in the middle of a record at offset {e.offset}. This MANIFEST file was "
+            "truncated, or the machine lost power while writing it. To drop the incomplete "
+            "record as TiKV would, use --recovery point-in-time"
         ) from None
 
 

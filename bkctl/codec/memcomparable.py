@@ -19,7 +19,10 @@ _ZEROS = [bytes(length) for length in range(_GROUP + 1)]
 
 
 def encode(raw_key: bytes) -> bytes:
-    """Return the memcomparable encoding of a raw key, which takes 9 bytes per group of 8."""
+    """Encode a raw key in TiKV's memcomparable format, which preserves the sort order of keys.
+
+    The key is split into groups of 8 bytes, and each group is followed by a marker byte.
+    """
     out = bytearray()
     for start in range(0, len(raw_key) + 1, _GROUP):
         group = raw_key[start : start + _GROUP]
@@ -31,10 +34,9 @@ def encode(raw_key: bytes) -> bytes:
 
 
 def decode(encoded_key: bytes) -> bytes:
-    """Decode exactly one complete memcomparable key and return the raw key.
+    """Decode a key from TiKV's memcomparable format, and return the raw key.
 
-    Raises CorruptionError for a truncated group, a marker below 0xF7, non-zero padding, or bytes
-    after the last group.
+    Raises CorruptionError unless the input is exactly one complete, validly encoded key.
     """
     # Decode valid keys without a Python loop, because Region maps have millions of them.
     markers = encoded_key[_GROUP::_ENCODED_GROUP]
@@ -49,9 +51,10 @@ def decode(encoded_key: bytes) -> bytes:
 
 
 def _padding(markers: bytes) -> int:
-    """Return how many padding bytes a memcomparable key has, given its groups' marker bytes.
+    """Return the number of padding bytes at the end of a memcomparable key.
 
-    Returns 0 if the markers are invalid.
+    `markers` holds the marker byte that follows each 8-byte group of the key. Returns 0 if the
+    markers are invalid.
     """
     padding = _MARKER - markers[-1] if markers else 0
     is_valid = markers.count(_MARKER) == len(markers) - 1 and padding <= _GROUP

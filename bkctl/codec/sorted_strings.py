@@ -41,9 +41,10 @@ def common_with_previous(strings: ByteStrings, rows: U8) -> I64:
 
 
 def stable_order(rows: U8) -> I64:
-    """Return the indices that stably sort one or more rows in byte order.
+    """Sort the rows of a non-empty byte matrix as byte strings, and return the row indices in
+    order.
 
-    Runs that are already sorted are merged, and the prefix that all rows share is skipped.
+    Equal rows keep their original order.
     """
     varies = folded(np.bitwise_or, rows) != folded(np.bitwise_and, rows)
     if not varies.any():

@@ -17,10 +17,12 @@ _I64 = npt.NDArray[np.int64]
 
 
 class StoredBlock(Struct, frozen=True, gc=False):
-    """An encoded data block with its compression type and crc32c, in SST format 2 to 5.
+    """One data block of an SST file, exactly as it is stored on disk.
 
-    It occupies `[start, stop)` of `buffer`, which it usually shares with adjacent blocks. `codec`
-    is RocksDB's name for the file's compression. The block itself may still be uncompressed if
+    It includes the compression type and the CRC-32C, as in SST format versions 2 to 5. It occupies
+    `[start, stop)` of `buffer`, which it usually shares with adjacent blocks.
+
+    `codec` is RocksDB's name for the file's compression. The block itself may be uncompressed if
     compression did not make it smaller.
     """
 
@@ -74,11 +76,11 @@ class StoredBlocks(Struct, frozen=True):
         return self._select(is_intact, firsts - (inside - self.firsts))
 
     def spread(self, places: _I64) -> StoredBlocks | None:
-        """Return the SST blocks whose records stay adjacent when this batch is merged with others.
+        """Update the positions of the SST blocks after their records are merged with other records.
 
-        `places[i]` is the position of record `i` after the merge. A block that is only partly in
-        this batch is omitted, because other records might be merged into the rest of it. Returns
-        None if no block remains.
+        `places[i]` is the position of record `i` after the merge. The result has only the blocks
+        whose records are still adjacent, or is None if there are none. A block that is only partly
+        in this batch is omitted too, because other records might be merged into the rest of it.
         """
         ends = self.firsts + self.counts
         is_inside = (self.firsts >= 0) & (ends <= len(places))
@@ -115,7 +117,6 @@ def combine_blocks(parts: Sequence[StoredBlocks | None]) -> StoredBlocks | None:
 
 
 def _in_order(blocks: Sequence[StoredBlock], firsts: _I64, counts: _I64) -> StoredBlocks:
-    """Return the blocks sorted by their first row."""
     if (firsts[1:] > firsts[:-1]).all():
         return StoredBlocks(blocks, firsts, counts)
     order = np.argsort(firsts)

@@ -15,15 +15,16 @@ ReadAt = Callable[[int, int], bytes]
 
 
 def read_bytes(data: bytes) -> ReadAt:
-    """Return a ReadAt function that reads from bytes in memory."""
+    """Return a function `(offset, length)` that reads a byte range of `data` as
+    if it were a file.
+    """
     return lambda offset, length: data[offset : offset + length]
 
 
 class ByteStream:
-    """A buffered, sequential reader of the bytes `[start, end)` of a random-access source.
+    """A buffered reader that reads the bytes `[start, end)` of a file or other source in order.
 
-    It reads the source in chunks of `piece_size` bytes, and calls `on_chunk` with each chunk in
-    order.
+    It reads the source in chunks of `piece_size` bytes, and calls `on_chunk` with each chunk.
     """
 
     def __init__(
@@ -76,11 +77,13 @@ class ByteStream:
         return number
 
     def read_to_end(self) -> None:
-        """Read the rest of the stream, so that `on_chunk` receives all of it."""
+        """Read the rest of the stream, so that the `on_chunk` callback sees
+        every remaining byte.
+        """
         self.skip(self.end - self.position)
 
     def _fetch(self, count: int) -> None:
-        """Read another chunk, large enough to buffer `count` bytes if that many remain."""
+        """Read more of the source, so that the buffer holds `count` bytes if that many remain."""
         kept = self._piece[self._at :]
         wanted = min(max(count - len(kept), self._piece_size), self.end - self._read)
         if wanted <= 0 and self._at == 0:

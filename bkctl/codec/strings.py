@@ -80,10 +80,10 @@ def distinct(numbers: npt.NDArray[np.integer[Any]]) -> tuple[npt.NDArray[np.inte
 
 
 def folded(operation: np.ufunc, rows: U8) -> U8:
-    """Reduce one or more rows to a single row with a bytewise XOR, OR or AND.
+    """Combine all rows of a byte matrix into one row with a bytewise XOR, OR or AND.
 
-    Groups of rows are treated as one long row, because NumPy is fast along a row and slow across
-    rows.
+    The matrix must have at least one row. Groups of rows are treated as one long row, because NumPy
+    is fast along a row and slow across rows.
     """
     count, width = rows.shape
     grouped = count - count % _FEW_ROWS
@@ -95,7 +95,7 @@ def folded(operation: np.ufunc, rows: U8) -> U8:
 
 
 def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
-    """Return a transposed copy of a matrix, built in blocks so each cache line is fetched once."""
+    """Return a transposed copy of a matrix, copying it block by block to use the CPU cache well."""
     columns = np.empty(matrix.shape[::-1], matrix.dtype)
     step = _CACHED // max(1, matrix.strides[0]) + 1
     for first in range(0, len(matrix), step):
@@ -104,10 +104,10 @@ def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
 
 
 class ByteStrings:
-    """A batch of byte strings; string `i` is `data[starts[i] : starts[i] + lengths[i]]`.
+    """A batch of byte strings that share one NumPy buffer, so they can be processed together.
 
-    The strings may overlap and be in any order in `data`. These attributes are None if they are
-    unknown or do not apply:
+    String `i` is `data[starts[i] : starts[i] + lengths[i]]`. The strings may overlap and be in any
+    order in `data`. These attributes are None if they are unknown or do not apply:
 
       width    the length that all strings have
       common   each string's common prefix length with its predecessor; it may be larger if the
@@ -128,7 +128,6 @@ class ByteStrings:
         common: I64 | None = None,
         stride: int | None = None,
     ) -> None:
-        """Pass `width`, if it is known, to skip checking whether all lengths are equal."""
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
         self.blocks: StoredBlocks | None = None
@@ -143,7 +142,10 @@ class ByteStrings:
 
     @classmethod
     def of_rows(cls, rows: U8, lengths: I64) -> ByteStrings:
-        """Build a batch from the first `lengths[i]` bytes of each row of a contiguous matrix."""
+        """Build a batch of byte strings from the rows of a contiguous matrix.
+
+        String `i` is the first `lengths[i]` bytes of row `i`.
+        """
         count, stride = rows.shape
         return cls(rows.reshape(-1), np.arange(count) * stride, lengths, stride=stride)
 
@@ -189,10 +191,11 @@ class ByteStrings:
         return ByteStrings(self.data, self.starts[index], self.lengths[index], self.width)
 
     def thinned(self, index: I64) -> ByteStrings:
-        """Return the strings at the ascending positions in `index` as a new batch.
+        """Return a new batch with only the strings at the positions in `index`, which must ascend.
 
-        Unlike `take`, this also carries over the common prefix lengths and the source SST blocks.
-        The prefix lengths are correct only if the strings are sorted.
+        The new batch keeps track of the prefix length that neighbouring strings share, and of the
+        SST blocks that they came from. The prefix lengths are correct only if the strings are
+        sorted.
         """
         taken = self.take(index)
         if self.blocks is not None:
@@ -346,7 +349,7 @@ class ByteStrings:
         )
 
     def shorter(self) -> I64 | int:
-        """Return the smaller length of each pair of adjacent strings."""
+        """For each pair of adjacent strings in the batch, return the length of the shorter one."""
         return np.minimum(self.lengths[1:], self.lengths[:-1]) if self.width is None else self.width
 
     def ascends(self) -> Mask:
@@ -471,16 +474,20 @@ def as_scalars(rows: U8, kind: str) -> npt.NDArray[np.bytes_]:
 
 
 def every(data: U8, size: int) -> npt.NDArray[np.void]:
-    """Return a view whose element `i` is the `size` bytes of `data` starting at offset `i`."""
+    """Return an array of all overlapping `size`-byte windows of `data`, without copying.
+
+    Element `i` is the window that starts at offset `i`.
+    """
     found: npt.NDArray[np.void] = np.ndarray((len(data) - size + 1,), f"V{size}", data, 0, (1,))
     return found
 
 
 def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int, int | None]]:
-    """Group strings by similar length, and yield (positions, minimum length, maximum length).
+    """Split a batch of byte strings into groups of similar length.
 
-    The maximum is less than twice the minimum. It is None for a group that is best handled string
-    by string, because the strings are long or few. Empty strings are omitted.
+    For each group, yields the positions of its strings, a minimum length and a maximum length. The
+    maximum is less than twice the minimum. It is None if the strings are so long or so few that
+    they are best handled one by one. Empty strings are omitted.
     """
     if strings.width is not None:
         if strings.width and len(strings):
@@ -496,7 +503,10 @@ def by_length(strings: ByteStrings) -> Iterator[tuple[I64 | builtins.slice, int,
 
 
 def put(data: U8, at: I64, strings: ByteStrings) -> None:
-    """Copy each string into `data` at its offset in `at`; the targets must not overlap."""
+    """Copy each byte string into the buffer `data`, string `i` to the offset `at[i]`.
+
+    The destination ranges must not overlap.
+    """
     for index, least, most in by_length(strings):
         some, places = strings.take(index), at[index]
         if most is None:

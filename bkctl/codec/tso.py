@@ -51,8 +51,8 @@ def compose(physical_ms: int, logical: int = 0) -> int:
     """
     if not 0 <= physical_ms <= _MAX_PHYSICAL_MS:
         raise UsageError(
-            f"{physical_ms} ms is outside the range of a TSO, which is from {format_ts(0)} to "
-            f"{to_datetime(MAX_TSO):%Y-%m-%d}"
+            f"the Unix time {physical_ms} ms is outside the range of a TSO, which is from "
+            f"{format_ts(0)} to {to_datetime(MAX_TSO):%Y-%m-%d}"
         )
     if not 0 <= logical <= _MAX_LOGICAL:
         raise UsageError(
@@ -91,7 +91,10 @@ def is_relative_timestamp(text: str) -> bool:
 
 
 def is_in_future(ts: int, now: float) -> bool:
-    """Return whether a TSO is later than `now` (Unix seconds) by more than clock skew explains."""
+    """Return whether a TSO is in the future, allowing for a small difference between clocks.
+
+    `now` is the current time in Unix seconds.
+    """
     return physical_ms(ts) > (now + _CLOCKS_DIFFER) * 1000
 
 

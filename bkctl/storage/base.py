@@ -64,12 +64,13 @@ class NotFoundError(StorageError):
 
 
 class TransientError(StorageError):
-    """A failure worth retrying: a busy or failing service, a lost connection or a corrupt transfer.
+    """A temporary storage failure, after which the request is worth retrying.
 
-    `progressed` is true if this attempt got further than the previous one (part of a file was
-    stored), so the caller may reset its retry deadline. `is_answer` is true if the service
-    responded, even if only to say that it is busy. `pause` is the number of seconds that the
-    service asked the client to wait.
+    Examples are a busy service, a lost connection and a corrupt transfer.
+
+    `progressed` is true if this attempt stored more of a file than the previous one, so the caller
+    may reset its retry deadline. `is_answer` is true if the service responded at all. `pause` is
+    the number of seconds that the service asked the client to wait.
     """
 
     def __init__(
@@ -175,7 +176,10 @@ def is_temporary(part: str) -> bool:
 
 
 def folder_parts(prefix: str) -> tuple[str, ...]:
-    """Split a listing prefix into path components; "" is the root, and "a" equals "a/"."""
+    """Split a directory path within the storage into its components.
+
+    An empty path means the storage's root. A trailing slash is ignored.
+    """
     folder = prefix[:-1] if prefix.endswith("/") else prefix
     if not folder:
         return ()
@@ -209,11 +213,11 @@ def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[
 
 
 def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
-    """Call `read` on each argument and return the results, using threads only if the reads block.
+    """Call the function `read` on each argument, and return the results.
 
-    The calls run sequentially until they spend more time waiting than computing, and then continue
-    with `map_concurrently`. Reads from the page cache take twice as long in threads, because of
-    contention.
+    The calls run one after another at first. They switch to threads once they spend more time
+    waiting than computing. Threads are not used from the start because they make reads of cached
+    files twice as slow.
     """
     results: list[_B] = []
     remaining = iter(arguments)
@@ -355,14 +359,15 @@ class Storage(ABC):
 
     @abstractmethod
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:
-        """Replace an object, or remove it if `new` is None, only if its content is `old`.
+        """Atomically replace an object's content with `new`, provided that it is still `old`.
 
-        Exactly one of the concurrent callers that expect the same content succeeds, across
-        processes and machines. The others get ChangedError, as does a caller whose expected content
-        is not there. All writers of the object must use `create` and `exchange`, and must never
-        write the same content twice. After any other failure the exchange may or may not have
-        happened, as with `create`. If the service has no conditional delete, the content is
-        compared just before deletion.
+        If `new` is None, the object is deleted. Raises ChangedError if the content is not `old`. Of
+        several concurrent callers that expect the same content, exactly one succeeds, even across
+        machines. After any other failure, the object may or may not have been replaced.
+
+        All writers of the object must use `create` and `exchange`, and must never write the same
+        content twice. If the service has no conditional delete, the content is compared just before
+        deletion.
         """
 
     @abstractmethod
@@ -375,20 +380,22 @@ class Storage(ABC):
         """
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Store one or more files in `folder`, under names that no other writer uses.
+        """Store one or more local files as objects in the directory `folder`.
 
-        Each file is stored as by `save_file`, but a backend may batch the work. After a failure
-        some files may already be stored, and the call cannot be retried.
+        No other writer may use the same names. The local files are moved or deleted. After a
+        failure some files may already be stored, and the call cannot be retried.
         """
         for name, path in files.items():
             self.save_file(f"{folder}/{name}", path)
 
     def staging_dir(self, backup_name: str) -> Path | None:
-        """Create and return an empty, private directory for writing a backup's files before saving.
+        """Create and return an empty, private directory in which a backup's files are written
+        first.
 
-        The directory is inside the storage, so `save_file` only has to rename the files. Returns
-        None if the storage is not local, and the caller then uses its own temporary directory. Only
-        the run that writes the backup `backup_name` may use the directory.
+        The directory is inside the storage, so `save_file` only has to rename the finished files.
+        Only the run that writes the backup `backup_name` may use it.
+
+        Returns None if the storage is not local. The caller then uses its own temporary directory.
         """
         return None
 
@@ -411,7 +418,9 @@ class Storage(ABC):
 
     @property
     def deletes_at_once(self) -> int:
-        """The maximum batch size for `delete_together`, or 0 if there is no batch deletion."""
+        """The maximum number of objects that one request can delete, or 0
+        without batch deletion.
+        """
         return 0
 
     def delete_together(self, names: Sequence[str]) -> Sequence[str]:

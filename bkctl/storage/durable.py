@@ -43,7 +43,10 @@ class FolderMaker:
         self._durable: set[tuple[int, int]] = set()
 
     def open_child(self, parent: int, name: str, mode: int = FOLDER_MODE) -> int:
-        """Open the directory `name`, creating it if necessary, and sync its entry in `parent`."""
+        """Open the subdirectory `name` of `parent`, creating it if necessary.
+
+        `parent` is synced to disk, so that the subdirectory survives a crash.
+        """
         made = False
         with suppress(FileExistsError):
             os.mkdir(name, mode, dir_fd=parent)
@@ -137,9 +140,10 @@ def locked_file(folder: int, name: str) -> Iterator[int]:
 
 
 def move_into(folder: int, name: str, path: Path) -> None:
-    """Move the synced file at `path` to `name`; the caller must sync the directory.
+    """Move the file at `path` into the directory `folder`, under the name `name`.
 
-    A file on another file system is copied and then deleted.
+    The file must already be synced to disk, and the caller must sync the directory afterwards. A
+    file on another file system is copied and then deleted.
     """
     try:
         os.rename(path, name, dst_dir_fd=folder)
@@ -187,7 +191,9 @@ def removed_on_failure(folder: int, temporary: str) -> Iterator[None]:
 
 
 def fsync_directory(fd: int) -> None:
-    """Make a directory's entries durable."""
+    """Sync the open directory `fd` to disk, so that changes to its list of
+    files survive a crash.
+    """
     try:
         os.fsync(fd)
     except OSError as e:

@@ -7,7 +7,10 @@ from bkctl.storage.base import RandomReader
 
 
 class DecryptingReader(RandomReader):
-    """A reader of an encrypted file's plaintext. Closing it also closes `stored`."""
+    """A reader that decrypts an encrypted file as it is read.
+
+    Closing it also closes the underlying reader.
+    """
 
     def __init__(self, stored: RandomReader, cipher: Cipher, iv: bytes) -> None:
         """Wrap the reader `stored` of an encrypted file. Raises ValueError if `iv` is invalid."""

@@ -37,9 +37,10 @@ _OPEN_STATE = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class RateLimit(Struct, frozen=True):
-    """The picklable settings with which several processes share one rate limit.
+    """The settings of a write rate limit that several processes share.
 
-    `state` is a file on a local disk, one per run. The first process creates it.
+    The settings can be pickled. `state` is the path of the local file through which the processes
+    of one run coordinate. The first process creates it.
     """
 
     bytes_per_second: int

@@ -17,9 +17,10 @@ T = TypeVar("T")
 
 
 class Metrics:
-    """Thread-safe counters of storage calls, failures, retries, bytes and seconds, by operation.
+    """Thread-safe usage statistics of a storage, kept for each kind of operation.
 
-    A snapshot of the counters can be pickled and added to the counters of another process.
+    They count calls, failures, retries, bytes and seconds. A snapshot can be pickled and added to
+    the statistics of another process.
     """
 
     def __init__(self) -> None:
@@ -95,7 +96,7 @@ class MetricsStorage(WrappedStorage):
             self._metrics.add([counts])
 
     def list(self, prefix: str = "", after: str = "") -> Iterator[ObjectInfo]:
-        """Yield the objects under `prefix`, and count the time until the listing ends."""
+        """Yield the objects under `prefix`, and record how long the entire listing takes."""
         with self._counted("list", 0, 1):
             yield from self._inner.list(prefix, after)
 

@@ -33,12 +33,13 @@ T = TypeVar("T")
 
 
 class RetryPolicy(Struct, frozen=True):
-    """Retry deadlines and delays, in seconds.
+    """The settings for how long and how often a failed storage call is retried, in seconds.
 
     `deadline` is how long one call may go without progress. The shorter `start_deadline` applies
-    until the storage has responded once, so that a wrong URL is reported quickly. A "busy" response
-    counts as a response, and may specify how long to wait. Delays start at `first_delay`, double up
-    to `max_delay`, and are randomly shortened by up to half.
+    until the storage has responded once, even with "busy", so that a wrong URL is reported quickly.
+
+    Delays between attempts start at `first_delay` and double up to `max_delay`. Each is randomly
+    shortened by up to half. A "busy" response may specify how long to wait.
     """
 
     deadline: float = 300.0
@@ -179,7 +180,7 @@ class RetryStorage(WrappedStorage):
             return False
 
     def delete_all(self, names: Iterable[str]) -> None:
-        """Delete objects in batches, then individually delete those that the batches missed."""
+        """Delete objects in batches, then delete one by one any that a batch failed to delete."""
         at_once = self._inner.deletes_at_once
         if not at_once:
             super().delete_all(names)
@@ -210,7 +211,9 @@ class _Tries:
         self._since = self._began = storage.clock()
 
     def progressed(self) -> None:
-        """Reset the failure count and the deadline."""
+        """Record that the storage call made progress, which resets its failure
+        count and deadline.
+        """
         self._storage.has_answered = True
         self._failures = 0
         self._since = self._began = self._storage.clock()

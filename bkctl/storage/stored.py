@@ -37,11 +37,17 @@ class StoredObject:
         return cls(read_bytes(data), len(data))
 
     def stream(self) -> ByteStream:
-        """Return the single-use stream of the entire object, which is hashed as it is read."""
+        """Return the stream that reads the entire object and computes its SHA-256 along the way.
+
+        The stream can be read only once.
+        """
         return self._stream
 
     def part(self, start: int, end: int) -> ByteStream:
-        """Return a new stream of the bytes `[start, end)`, which does not affect the hash."""
+        """Return a separate stream that reads the bytes `[start, end)` of the object.
+
+        These reads do not count towards the object's SHA-256.
+        """
         return ByteStream(self._read_once, start, end)
 
     def read_at(self, offset: int, length: int) -> bytes:
@@ -49,7 +55,9 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """Return the object's SHA-256, first reading whatever `stream` has not read."""
+        """Return the object's SHA-256, after reading any part of the object
+        that is still unread.
+        """
         self._stream.read_to_end()
         return self._hash.digest()
 
@@ -72,8 +80,8 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
     with storage.open_end(name, _USUAL) as reader:
         if reader.size > limit:
             raise CorruptionError(
-                f"{name}: has {reader.size} bytes where at most {limit} are expected; the file is "
-                "corrupt or was not written by bkctl or br"
+                f"{name}: the file is corrupt or was not written by bkctl or br: it has "
+                f"{reader.size} bytes where at most {limit} are expected"
             )
         checked = _Checked(reader)
         stored = StoredObject(checked.read_at, reader.size)
@@ -88,7 +96,10 @@ def open_stored(storage: Storage, name: str, limit: int) -> Iterator[StoredObjec
 
 
 class _Checked:
-    """A reader that computes the CRC-32C of sequential reads, if the service stores a checksum."""
+    """A reader that computes an object's CRC-32C while the object is read from start to end.
+
+    The result is compared with the storage service's checksum, if the service has one.
+    """
 
     def __init__(self, reader: RandomReader) -> None:
         self._reader = reader

@@ -95,16 +95,16 @@ _LIBRARIES = {
 
 
 class StorageSpec(Struct, frozen=True):
-    """A parsed storage URL. Unlike a Storage, it can be pickled and sent to workers.
+    """A parsed storage URL, which can be pickled and sent to worker processes.
 
     `path` is the absolute directory of a local storage. `bucket` and `prefix` (without leading or
-    trailing slashes) locate a cloud storage. `options` are sorted (name, value) pairs with br's
-    names; str() and repr() mask secret values. `passed_over` lists the unknown options, which are
-    ignored as in br.
+    trailing slashes) locate a cloud storage.
 
-    Two fields do not come from the URL, and the caller sets them with msgspec.structs.replace:
-    `rate_limit`, and `meta_cipher`, the key for backups whose metadata br encrypted. Even listing
-    the repository needs that key.
+    `options` holds the URL's options as sorted (name, value) pairs, with br's names. str() and
+    repr() mask secret values. `passed_over` lists the unknown options, which are ignored as in br.
+
+    The caller sets `rate_limit` and `meta_cipher`, which do not come from the URL. `meta_cipher` is
+    the key for backup metadata that br encrypted. Even listing such backups needs it.
     """
 
     scheme: str
@@ -246,10 +246,10 @@ def load_backend(spec: StorageSpec) -> None:
 
 
 def writer_bucket(spec: StorageSpec) -> TokenBucket | None:
-    """Return the token bucket that limits writing local files, or None if none is needed.
+    """Return the rate limiter for writing backup files to local storage, or None if none is needed.
 
-    For local storage, saving a file is only a rename, so the rate limit must apply while the file
-    is written. Cloud storages apply the limit themselves during the upload.
+    For local storage, saving a file is only a rename, so the limit must apply while the file is
+    written. Cloud storages apply the limit themselves during the upload.
     """
     if spec.rate_limit is None or spec.scheme in _BACKENDS:
         return None
@@ -274,7 +274,10 @@ def _open(spec: StorageSpec) -> Storage:
 def _options(
     url: str, scheme: str, pairs: list[tuple[str, str]]
 ) -> tuple[tuple[tuple[str, str], ...], tuple[str, ...]]:
-    """Return the valid options, sorted, and the names of the unknown options that are ignored."""
+    """Parse a storage URL's options, and separate the known options from the unknown ones.
+
+    Returns the known options as sorted (name, value) pairs, and the names of the unknown options.
+    """
     options: dict[str, str] = {}
     others: list[str] = []
     for written, value in pairs:

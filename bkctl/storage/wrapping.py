@@ -21,7 +21,11 @@ class WrappedStorage(Storage):
         return f"{type(self).__name__}({self._inner!r})"
 
     def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
-        """Run `attempt`, which makes `calls` calls to the inner storage and sends `sent` bytes."""
+        """Run one operation on the wrapped storage by calling `attempt`, and return its result.
+
+        `calls` is the number of storage calls that the operation makes. `sent` is the number of
+        bytes that it sends.
+        """
         del operation, sent, calls
         return attempt()
 

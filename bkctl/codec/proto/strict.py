@@ -18,9 +18,10 @@ _Message = TypeVar("_Message", bound=Message)
 
 
 def parse(kind: type[_Message], data: bytes) -> _Message:
-    """Parse a message of type `kind`, skipping unknown fields such as those of a newer TiKV.
+    """Parse `data` as a protobuf message of the type `kind`.
 
-    Raises CorruptionError if the bytes are not a valid message or a field has the wrong wire type.
+    Unknown fields, such as those of a newer TiKV, are skipped. Raises CorruptionError if the bytes
+    are not a valid message or a field has the wrong wire type.
     """
     message = kind()
     try:
@@ -35,12 +36,15 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
 
 
 def has_unknown_fields(message: Message) -> bool:
-    """Return whether a message has top-level fields that its type does not define."""
+    """Return whether a protobuf message has top-level fields that its type does not define."""
     return bool(len(UnknownFieldSet(message)))
 
 
 def _check_fields(message: Message) -> None:
-    """Raise CorruptionError if a known field was skipped in this message or a nested one."""
+    """Raise CorruptionError if a field of a parsed protobuf message had the wrong wire type.
+
+    The parser silently skips such fields. Nested messages are checked too.
+    """
     fields: Any = message.DESCRIPTOR.fields_by_number
     unknown: Any = UnknownFieldSet(message)
     for skipped in unknown:
@@ -52,8 +56,8 @@ def _check_fields(message: Message) -> None:
             )
             what = "is not a number" if is_number else "is a number"
             raise CorruptionError(
-                f"a protobuf field has the wrong type: {message.DESCRIPTOR.name.lower()} "
-                f"{known.name} {what}"
+                "the data is corrupt: a protobuf field has the wrong type: "
+                f"{message.DESCRIPTOR.name.lower()} {known.name} {what}"
             )
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.GetOptions().map_entry:

@@ -25,10 +25,11 @@ _MAX_NUMBER = (1 << 29) - 1
 
 
 class Field(Struct, frozen=True):
-    """One protobuf field; `is_bytes` is true if it is length-delimited.
+    """One field of a protobuf message that is being read from a stream.
 
-    A length-delimited field's content is next in the stream: `size` bytes at offset `start`. For
-    other fields, `value` is the encoded content.
+    `is_bytes` is true for a length-delimited field, such as a string or nested message. Its content
+    has not been read yet: it is the `size` bytes at offset `start`. For other fields, `value` is
+    the encoded content.
     """
 
     key: int
@@ -53,10 +54,11 @@ class Field(Struct, frozen=True):
 
 
 def fields(stream: ByteStream, end: int) -> Iterator[Field]:
-    """Yield the fields of the protobuf message that extends to offset `end` of the stream.
+    """Read a protobuf message from the stream, and yield its fields one at a time.
 
-    The caller may read a length-delimited field's content from the stream. Unread content is
-    skipped. Raises CorruptionError if the bytes are not a valid message.
+    The message ends at offset `end`. The caller may read a length-delimited field's content from
+    the stream. Unread content is skipped. Raises CorruptionError if the bytes are not a valid
+    message.
     """
     while stream.position < end:
         key = stream.varint()

@@ -108,7 +108,7 @@ class AzureStorage(CloudStorage):
         self._listing_includes = [_METADATA]
 
     def put_options(self, crc: int, *, is_file: bool = True) -> dict[str, Any]:
-        """Return the request options for creating an object with this CRC-32C."""
+        """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
         metadata = {CRC32C_METADATA: base64.b64encode(crc.to_bytes(4, "big")).decode()}
         tier = self._tier if is_file else {}
         return {"metadata": metadata, **self._put_options, **self.key_options, **tier}
@@ -384,7 +384,11 @@ def _tier_option(spec: StorageSpec) -> dict[str, Any]:
 
 
 def _key_options(spec: StorageSpec) -> dict[str, Any]:
-    """Return the request options for a customer-provided key, which every read must also send."""
+    """Return the Azure request options that carry the storage URL's `encryption-key`, if it has
+    one.
+
+    Azure needs these options for reads as well as writes.
+    """
     key = (spec.option("encryption-key") or os.environ.get("AZURE_ENCRYPTION_KEY", "")).encode()
     if not key:
         return {}
@@ -404,7 +408,7 @@ def _put_options(spec: StorageSpec) -> dict[str, Any]:
 
 
 def _to_listing_page(items: Iterable[Any]) -> ListingPage:
-    """Convert listed items into a ListingPage, treating directories as prefixes."""
+    """Convert one page of an Azure blob listing into a ListingPage of objects and directories."""
     objects: list[tuple[str, Stored]] = []
     prefixes: list[str] = []
     for item in items:
@@ -418,7 +422,7 @@ def _to_listing_page(items: Iterable[Any]) -> ListingPage:
 
 
 def _is_folder(blob: Any) -> bool:
-    """Return whether a blob represents a directory in a hierarchical namespace."""
+    """Return whether an entry in an Azure blob listing is a directory rather than a file."""
     return (blob.metadata or {}).get(_FOLDER) == "true"
 
 
@@ -452,10 +456,11 @@ LISTED = ("immutabilitypolicy", "legalhold")
 
 
 def check_container(url: str, client: ContainerClient, retention: Retention | None) -> bool:
-    """Return whether the container supports version-level immutability policies.
+    """Return whether an Azure container can protect individual blobs from deletion.
 
-    Raises StorageError if `retention` needs them and they are unavailable, or if the container has
-    a container-wide policy or legal hold. Other client exceptions propagate.
+    Azure calls this version-level immutability. Raises StorageError if `retention` needs it and it
+    is unavailable. Also raises StorageError if an immutability policy or legal hold covers the
+    entire container. Other client exceptions propagate.
     """
     try:
         found = client.get_container_properties()

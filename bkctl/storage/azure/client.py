@@ -103,8 +103,8 @@ def _endpoint(spec: StorageSpec, account: str) -> str:
         return endpoint
     if not (account.isascii() and account.isalnum()):
         raise UsageError(
-            f"{spec.display}: no valid storage account is named; "
-            "set the option account-name or AZURE_STORAGE_ACCOUNT"
+            f"{spec.display}: no valid storage account is named; set the option account-name in "
+            "the storage URL, or the environment variable AZURE_STORAGE_ACCOUNT"
         )
     return f"https://{account}.blob.core.windows.net"
 
@@ -122,9 +122,10 @@ def _credential(
         return _shared_key(spec, account, key)
     if not endpoint.startswith("https://"):
         raise UsageError(
-            f"{spec.display}: there is neither an account key nor a SAS token, and other "
-            "credentials are sent to an https:// endpoint only; set the option account-key or "
-            "sas-token, AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN"
+            f"{spec.display}: cannot authenticate to Azure: neither an account key nor a SAS "
+            "token is set, and other credentials require an https:// endpoint. Set the option "
+            "account-key or sas-token, or the environment variable AZURE_STORAGE_KEY or "
+            "AZURE_STORAGE_SAS_TOKEN."
         )
     return DefaultAzureCredential(connection_verify=ca_option(spec))
 

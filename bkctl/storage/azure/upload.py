@@ -27,7 +27,7 @@ _WHAT = "cannot be uploaded"
 
 
 class AzureUploadTarget(Protocol):
-    """The storage interface that a BlockUpload uses."""
+    """The operations that a chunked upload (BlockUpload) needs from the Azure storage."""
 
     @property
     def url(self) -> str:
@@ -40,7 +40,7 @@ class AzureUploadTarget(Protocol):
     """The encryption key options for every request that transfers content."""
 
     def put_options(self, crc: int) -> dict[str, Any]:
-        """Return the request options for creating an object with this CRC-32C."""
+        """Return the Azure request options for uploading an object whose CRC-32C is `crc`."""
 
 
 class BlockUpload:
@@ -59,7 +59,10 @@ class BlockUpload:
         return self._offset
 
     def resume(self, file: BinaryIO) -> None:
-        """Do nothing: a block whose response was lost is simply sent again."""
+        """Prepare to continue an interrupted upload, which needs no work on Azure.
+
+        A block whose response was lost is simply sent again.
+        """
 
     def send(self, part: FilePart) -> None:
         """Upload the next chunk of the file as an uncommitted block of the blob."""
@@ -74,7 +77,7 @@ class BlockUpload:
         self._offset += len(data)
 
     def complete(self) -> None:
-        """Commit the uploaded blocks as the object."""
+        """Finish the upload by asking Azure to assemble the uploaded blocks into one blob."""
         blocks = [BlobBlock(block) for block in self._blocks]
         with self._owner.reporting(self._name, _WHAT):
             try:

@@ -49,7 +49,10 @@ DELETED_TOGETHER = "cannot be deleted, nor can the other objects in the same bat
 
 
 class ListingPage(Struct, frozen=True):
-    """One page of a listing: the objects by key, and the common key prefixes up to a delimiter."""
+    """One page of results from listing a cloud bucket: the objects and the subdirectories found.
+
+    A subdirectory is a prefix that object keys share, up to the listing's delimiter.
+    """
 
     objects: tuple[tuple[str, Stored], ...]
     prefixes: tuple[str, ...] = ()
@@ -354,9 +357,11 @@ class CloudStorage(Storage):
 
     @abstractmethod
     def _check_place(self) -> None:
-        """Raise StorageError if the bucket cannot support the URL's options or a repository lock.
+        """Check that the bucket's settings allow bkctl to use it; raise StorageError if they do
+        not.
 
-        A repository lock must be replaced and deleted, which some buckets forbid for all objects.
+        The bucket must support the storage URL's options. It must also allow the repository's lock
+        file to be replaced and deleted, which some buckets forbid for all objects.
         """
 
     @abstractmethod
@@ -370,12 +375,14 @@ class CloudStorage(Storage):
         until: datetime | None = None,
         is_file: bool = False,
     ) -> None:
-        """Write an object in one request.
+        """Upload `data` as the object `name` in a single request.
 
-        With `exclusive`, raise AlreadyExistsError if it exists. With `version`, raise ChangedError
-        unless it still has that version. With `until`, protect it from deletion until that time.
-        With `is_file`, use the URL's storage class, as for all large files. Other objects use the
-        default class because they are read again soon, which takes hours in some classes.
+        If `exclusive` is true, an existing object raises AlreadyExistsError. If `version` is set
+        and the object no longer has that version, ChangedError is raised. If `until` is set, the
+        object is protected from deletion until that time.
+
+        `is_file` selects the storage class from the URL, as for all large files. Other objects use
+        the default class, because they are read again soon and some classes take hours to read.
         """
 
     @abstractmethod
@@ -436,17 +443,18 @@ class Stored(Struct, frozen=True):
 
 
 class VersionedObjects(Protocol):
-    """The storage interface that a CloudReader uses."""
+    """The operation that a CloudReader needs from a cloud storage: reading part of an object."""
 
     def read_version(self, name: str, stored: Stored, offset: int, length: int) -> bytes:
         """Read a byte range of one version of an object. The entire range must exist."""
 
 
 class CloudReader(RandomReader):
-    """A reader of one version of an object, whose last bytes may have been prefetched.
+    """A reader of byte ranges of an object in a cloud bucket.
 
-    Services store a checksum only for an entire object, so only complete reads are verified.
-    Partial reads rely on the checksums of the file format.
+    It always reads the same version of the object, and may already hold the object's last bytes.
+    Only a read of the entire object is verified against the service's checksum. Partial reads rely
+    on the checksums of the file format.
     """
 
     def __init__(

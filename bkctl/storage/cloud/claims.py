@@ -27,9 +27,10 @@ _MOST_SECONDS = 60.0
 
 
 class ClaimObjects(Protocol):
-    """The storage operations for the empty marker objects with which writers exclude each other.
+    """The storage operations for writing, listing and deleting marker objects.
 
-    Unlike the methods of Storage, they accept names that are reserved for temporary files.
+    A marker is an empty object that tells other writers that a write is in progress. Unlike the
+    methods of Storage, these methods accept names that are reserved for temporary files.
     """
 
     @property

@@ -25,7 +25,10 @@ _MAX_DAYS = 36500  # the maximum that the services accept
 
 
 class Retention(Struct, frozen=True):
-    """A retention period and its mode, which is GOVERNANCE or COMPLIANCE."""
+    """The setting that protects backup files in a cloud bucket from deletion for a period of time.
+
+    Its mode is GOVERNANCE or COMPLIANCE.
+    """
 
     span: timedelta
     mode: str = GOVERNANCE
@@ -52,7 +55,7 @@ def retention_option(spec: StorageSpec) -> Retention | None:
     except UsageError as e:
         raise UsageError(f"{spec.display}: retain: {e}") from None
     if not 0 < seconds <= _MAX_DAYS * 86400:
-        raise UsageError(f"{spec.display}: retain must be between 1s and {_MAX_DAYS}d")
+        raise UsageError(f"{spec.display}: the option retain must be between 1s and {_MAX_DAYS}d")
     mode = GOVERNANCE if mode is None else mode.lower()
     if mode not in (GOVERNANCE, COMPLIANCE):
         raise UsageError(f"{spec.display}: retain-mode must be {GOVERNANCE} or {COMPLIANCE}")

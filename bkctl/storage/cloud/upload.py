@@ -21,7 +21,7 @@ class Identity(Struct, frozen=True):
 
     @classmethod
     def of(cls, file: BinaryIO) -> Identity:
-        """Return the identity of an open file."""
+        """Read the attributes of an open file that will show whether it is changed later."""
         status = os.fstat(file.fileno())
         return cls(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
 
@@ -51,7 +51,10 @@ class UploadLostError(TransientError):
 
 
 class UnfinishedUpload(Struct):
-    """The state of an upload between attempts; `furthest` is the largest offset ever reached."""
+    """An interrupted file upload that is remembered so that a retry can resume it.
+
+    `furthest` is the largest file offset that any attempt has reached.
+    """
 
     identity: Identity
     upload: Upload | None = None

@@ -246,8 +246,8 @@ class GcsStorage(CloudStorage):
             raise retention_blocks_lock_error(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Upload new files to `folder`, skipping the usual lookup of an existing object's
-        generation.
+        """Upload local files as new objects in `folder`, without checking whether they already
+        exist.
         """
         names = {f"{folder}/{name}" for name in files}
         self._new_names |= names
@@ -278,12 +278,11 @@ class GcsStorage(CloudStorage):
         return SessionUpload(self, Session(str(url), self._session, self._timeout), name, size)
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """Raise StorageError unless the object in the bucket has the size and CRC-32C just
-        uploaded.
+        """Check whether an upload that GCS rejected had already succeeded in an earlier attempt.
 
-        This is called when GCS rejects an upload because the object has changed. A match means that
-        an earlier attempt succeeded but its response was lost. A mismatch means that another writer
-        changed the object.
+        GCS rejects an upload if the object has changed. If the stored object has this size and
+        CRC-32C, the earlier attempt wrote it and only its response was lost. Otherwise another
+        writer changed the object, and StorageError is raised.
         """
         stored = self._head(name)
         if stored is None or (stored.size, stored.crc32c) != (size, crc):
@@ -292,7 +291,10 @@ class GcsStorage(CloudStorage):
             )
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
-        """Delete the stored object and raise TransientError if its size or checksum is wrong."""
+        """Verify that an uploaded object has the expected size and CRC-32C.
+
+        If it does not, the object is deleted and TransientError is raised.
+        """
         if stored.size == size and stored.crc32c in (None, crc):
             return
         doing = "was corrupted during upload and cannot be removed"
@@ -499,7 +501,10 @@ def retention_blocks_lock_error(url: str) -> StorageError:
 
 
 def retain(blob: Any, retention: Retention, until: datetime) -> None:
-    """Set a blob's retention to end at `until`; the next request for the blob applies it."""
+    """Mark a GCS object to be protected from deletion until `until`.
+
+    This sends no request. The setting takes effect with the next request for the object.
+    """
     blob.retention.mode = "Locked" if retention.mode == COMPLIANCE else "Unlocked"
     blob.retention.retain_until_time = until
 

@@ -48,7 +48,7 @@ class Session:
 
 
 class GcsUploadTarget(Protocol):
-    """The storage interface that a SessionUpload uses."""
+    """The operations that a resumable upload (SessionUpload) needs from the GCS storage."""
 
     @property
     def url(self) -> str:
@@ -63,14 +63,20 @@ class GcsUploadTarget(Protocol):
         """Build the error for a request that received no complete response."""
 
     def accept_if_ours(self, name: str, size: int, crc: int) -> None:
-        """Raise StorageError unless the stored object has this size and checksum."""
+        """Check whether an upload that GCS rejected had already succeeded in an earlier attempt.
+
+        Raises StorageError unless the stored object has this size and checksum.
+        """
 
     def check_stored(self, name: str, stored: Stored, size: int, crc: int) -> None:
         """Delete the stored object and raise TransientError if its size or checksum is wrong."""
 
 
 class SessionUpload:
-    """A resumable GCS upload that tracks the CRC-32C of the first `offset` bytes of the file."""
+    """A resumable upload of one file to GCS.
+
+    It keeps the CRC-32C of the bytes uploaded so far, in order to verify the finished object.
+    """
 
     def __init__(self, owner: GcsUploadTarget, session: Session, name: str, size: int) -> None:
         self._owner, self._session, self._name, self._size = owner, session, name, size
@@ -141,7 +147,7 @@ class SessionUpload:
             raise UploadLostError(str(e)) from e
 
     def abort(self) -> None:
-        """Cancel the session."""
+        """Cancel the upload, so that GCS discards the bytes that it has received."""
         if self._stored is None:
             self._request("DELETE", b"", {})
 

@@ -311,7 +311,11 @@ class S3Storage(CloudStorage):
             self._put_body(name, data, settings)
 
     def _check_version(self, name: str, version: str | None) -> None:
-        """Raise unless the object still has `version`; None means that it must not exist."""
+        """Check that no other writer has created, changed or deleted an object.
+
+        Raises ChangedError if the object no longer has `version`. If `version` is None, raises
+        AlreadyExistsError if the object exists.
+        """
         stored = self._head(name)
         if version is None and stored is not None:
             raise already_exists(self.url, name)
@@ -429,7 +433,10 @@ class S3Storage(CloudStorage):
                     raise
 
     def discard_staging(self, backup_name: str) -> None:
-        """Abort the multipart uploads that killed runs left, because their parts are billed."""
+        """Abort the unfinished multipart uploads that interrupted runs left behind.
+
+        S3 charges for the uploaded data until the upload is aborted.
+        """
         if not backup_name:  # the root has no multipart uploads, only claim markers
             for mark, written in self.marks(TEMPORARY_PREFIX):
                 if time.time() - written > _DAY:

@@ -39,7 +39,10 @@ def encode(crc: int) -> str:
 
 
 def upload_matches_checksum(data: bytes, crc: str, answer: Mapping[str, Any]) -> bool:
-    """Return whether an upload response's checksum matches `data`; true if it has none."""
+    """Return whether the checksum in S3's response to an upload matches the uploaded `data`.
+
+    A response without a checksum counts as a match.
+    """
     echoed = answer.get("ChecksumCRC32C")
     if echoed is not None:
         return bool(echoed == crc)
@@ -47,7 +50,10 @@ def upload_matches_checksum(data: bytes, crc: str, answer: Mapping[str, Any]) ->
 
 
 def download_matches_checksum(data: bytes, stored: Stored, answer: Mapping[str, Any]) -> bool:
-    """Return whether downloaded `data` matches the object's checksum; true if it has none."""
+    """Return whether the downloaded `data` matches the S3 object's checksum.
+
+    An object without a checksum counts as a match.
+    """
     if stored.crc32c is not None:
         return stored.crc32c == crc32c(data)
     return _fits_md5(data, answer)
@@ -79,9 +85,10 @@ def parse_get_response(found: Mapping[str, Any]) -> Stored | None:
 
 
 def whole_crc32c(found: Mapping[str, Any]) -> int | None:
-    """Return the CRC-32C of an entire object from bkctl's metadata or the service, or None.
+    """Return the CRC-32C of an entire S3 object, or None if it is not known.
 
-    The service's checksum is ignored if it is a composite of the parts' checksums.
+    The value comes from the metadata that bkctl stored with the object, or from S3's own checksum.
+    S3's checksum is ignored if it was combined from the parts of a multipart upload.
     """
     ours = str(found.get("Metadata", {}).get(CRC32C_METADATA, ""))
     if re.fullmatch(r"[A-Za-z0-9+/]{6}==", ours):

@@ -16,8 +16,9 @@ from bkctl.storage.s3.failures import status_of
 
 
 class SentChecksums:
-    """A sender of S3 uploads that tracks which checksum headers (CRC-32C, MD5)
-    the service accepts.
+    """A helper that adds checksum headers (CRC-32C, MD5) to S3 upload requests.
+
+    It learns from error responses which of these headers the service accepts.
     """
 
     def __init__(self) -> None:

@@ -106,10 +106,10 @@ def _add_md5(params: dict[str, Any], **_: object) -> None:
 
 
 def _take_redirects_as_answers(params: dict[str, Any], **_: object) -> None:
-    """Stop botocore from following redirects of its own HeadBucket request.
+    """Stop botocore from following a redirect of the request that looks up a bucket's region.
 
-    After any redirect, botocore sends HeadBucket to find the bucket's region. If the endpoint
-    redirects every request, that would loop forever.
+    botocore sends this request (HeadBucket) after any redirect. If the endpoint redirects every
+    request, that would loop forever.
     """
     params["context"].setdefault("s3_redirect", {})["redirected"] = True
 
@@ -151,9 +151,9 @@ def _new_session(spec: StorageSpec) -> Session:
 
 @cache
 def _loader(data_path: str | None) -> Loader:
-    """Return a cached loader of botocore's service models, which take 0.2 s per client to read.
+    """Return the object with which botocore loads its descriptions of the AWS APIs.
 
-    Forked workers inherit the cache.
+    It is cached, because loading takes 0.2 s per client. Forked workers inherit the cache.
     """
     return create_loader(data_path)
 
@@ -196,7 +196,10 @@ def _assume_role_session(
 
 
 class _Role(CredentialProvider):
-    """A credential provider that calls `fetch` on first use and before the credentials expire."""
+    """A provider of temporary AWS credentials for an assumed IAM role.
+
+    It calls `fetch` to get the credentials on first use, and again before they expire.
+    """
 
     METHOD = "assume-role"
 

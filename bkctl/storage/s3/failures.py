@@ -67,7 +67,10 @@ _CODE_CHECKS = {
 
 
 class ExpiredTokenError(StorageError):
-    """The session token is no longer valid; there may be a newer one by now."""
+    """An error raised when S3 rejects a request because the AWS session token has expired.
+
+    Loading the credentials again may provide a newer token.
+    """
 
 
 @contextmanager

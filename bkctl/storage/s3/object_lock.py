@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 def check_bucket(url: str, client: S3Client, bucket: str, mode: str) -> None:
-    """Raise StorageError unless files in the bucket can be locked in this mode."""
+    """Check that S3 Object Lock can protect the bucket's files in the retention mode `mode`.
+
+    Raises StorageError if it cannot.
+    """
     with reporting(
         url, client.meta.endpoint_url, "", "cannot read the bucket's Object Lock configuration"
     ):

@@ -34,7 +34,7 @@ _WHAT = "cannot be uploaded"
 
 
 class S3UploadTarget(Protocol):
-    """The storage interface that a MultipartUpload uses."""
+    """The operations that a MultipartUpload needs from the S3 storage."""
 
     @property
     def url(self) -> str:
@@ -55,7 +55,10 @@ class S3UploadTarget(Protocol):
 
 
 class Part(Struct, frozen=True):
-    """An uploaded part, with the ETag and checksum needed to complete the upload."""
+    """One uploaded chunk of an S3 multipart upload.
+
+    Its ETag and checksum are needed to complete the upload.
+    """
 
     etag: str
     crc32c: str
@@ -78,7 +81,10 @@ class MultipartUpload:
         return self._offset
 
     def resume(self, file: BinaryIO) -> None:
-        """Do nothing: a part whose response was lost is simply sent again."""
+        """Prepare to continue an interrupted upload, which needs no work on S3.
+
+        A chunk whose response was lost is simply sent again.
+        """
 
     def send(self, part: FilePart) -> None:
         """Upload the next chunk of the file as one part of the multipart upload."""

@@ -60,7 +60,10 @@ class CommandMetrics(Listener):
         self._set_names.add(self.prefix + name)
 
     def render(self, before: Samples) -> bytes:
-        """Return the metrics in Prometheus text format, added to the previous run's samples."""
+        """Return this run's metrics in Prometheus text format.
+
+        Counters and histograms continue from `before`, the values that the previous run wrote.
+        """
         before = self._usable(before)
         for family in self._families:
             if family.labels and family.kind is not Gauge:
@@ -70,8 +73,9 @@ class CommandMetrics(Listener):
         return render_accumulated(self._registry, before, self._exposed_name, self._is_kept)
 
     def _usable(self, before: Samples) -> Samples:
-        """Return the previous run's samples, leaving out histograms whose buckets have since
-        changed.
+        """Return the previous run's metric values that this run can add to.
+
+        A histogram is left out if its buckets have changed since that run.
         """
         usable = dict(before)
         for family in self._families:

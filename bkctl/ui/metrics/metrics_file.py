@@ -31,7 +31,10 @@ Samples = Mapping[tuple[str, frozenset[tuple[str, str]]], float]
 
 
 def check_metrics_file(path: Path) -> None:
-    """Raise UsageError unless the file can be written: its directory must allow new files."""
+    """Check that the metrics file can be written, and raise UsageError if it cannot.
+
+    The file's directory must allow new files to be created.
+    """
     try:
         check_replaceable(path)
     except OSError as e:
@@ -41,10 +44,10 @@ def check_metrics_file(path: Path) -> None:
 
 
 def read_samples(path: Path) -> Samples:
-    """Return the samples in the previous run's metrics file, or none if it does not exist.
+    """Read the metric values that the previous run wrote to the metrics file.
 
-    Raises CorruptionError if the file is unreadable or corrupt, including negative or non-finite
-    values.
+    The result is empty if the file does not exist. Raises CorruptionError if the file is unreadable
+    or corrupt, or if a value is negative or not finite.
     """
     try:
         with open(path, "rb") as file:
@@ -52,7 +55,7 @@ def read_samples(path: Path) -> Samples:
     except FileNotFoundError:
         return {}
     except OSError as e:
-        raise CorruptionError(f"{path}: cannot be read ({e.strerror})") from None
+        raise CorruptionError(f"{path}: the file cannot be read ({e.strerror})") from None
     if len(data) > _MAX_BYTES:
         raise CorruptionError(f"{path}: the file is too large to be a bkctl metrics file")
     try:
@@ -65,14 +68,17 @@ def read_samples(path: Path) -> Samples:
     except (ValueError, LookupError, TypeError, AttributeError):
         raise CorruptionError(f"{path}: the file is not in Prometheus text format") from None
     if not all(math.isfinite(value) and value >= 0 for value in samples.values()):
-        raise CorruptionError(f"{path}: a metric value is negative or not a finite number")
+        raise CorruptionError(
+            f"{path}: the file is corrupt: a metric value is negative or not a finite number"
+        )
     return samples
 
 
 def read_other_commands_series(path: Path, prefix: str) -> bytes:
-    """Return the file's lines for bkctl metrics whose names do not start with `prefix`.
+    """Return the lines of the metrics file that other bkctl commands wrote.
 
-    These belong to other commands. Call this only after `read_samples` has validated the file.
+    `prefix` starts the names of this command's own metrics. Call this only after `read_samples` has
+    validated the file.
     """
     try:
         with open(path, "rb") as file:
@@ -98,10 +104,11 @@ def render_accumulated(
     exposed_name: Callable[[str], str],
     is_kept: Callable[[str], bool],
 ) -> bytes:
-    """Render a run's metrics as text, adding the samples in `before` to counters and histograms.
+    """Render a run's metrics in Prometheus text format, continuing from the previous run's values.
 
-    `exposed_name` maps a counter's prometheus_client name to its exported name. A gauge for which
-    `is_kept` returns true keeps its previous value, if it has one.
+    The previous values, `before`, are added to counters and histograms. A gauge keeps its previous
+    value if it has one and `is_kept` returns true. `exposed_name` returns the name under which a
+    counter is written.
     """
     registry = CollectorRegistry()
     registry.register(_Continued(run, before, exposed_name, is_kept))

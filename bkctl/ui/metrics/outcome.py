@@ -32,7 +32,9 @@ class CommandOutcome(Struct, frozen=True):
     result: object = None
 
     def to_json_dict(self) -> dict[str, object]:
-        """Return the JSON document that is passed to hooks."""
+        """Return the command's outcome as the JSON document that the user's
+        hook commands receive.
+        """
         return {
             "command": self.command,
             "status": self.status,

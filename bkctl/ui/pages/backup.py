@@ -142,9 +142,10 @@ def _regions(details: BackupDetails) -> Iterator[str]:
 
 
 def _shares(groups: Sequence[tuple[str, str, Totals]]) -> Iterator[Bar]:
-    """Yield one bar chart row for each column family or Region, scaled by its stored size.
+    """Yield the rows of a bar chart that compares the backup sizes of column families or Regions.
 
-    Each entry of `groups` is a label, a note, and the size and record count of its backup files.
+    Each entry of `groups` becomes one row. It holds the row's label, a note, and the size and
+    record count to show.
     """
     most = max((totals.size for _, _, totals in groups), default=0) or 1
     for name, note, totals in groups:

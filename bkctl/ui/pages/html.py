@@ -27,9 +27,10 @@ _MAX_STEPS_IN = 8
 
 
 class BarSpan(Struct, frozen=True):
-    """A segment of a bar from `start` to `end` (both 0 to 1), drawn as a dot if they are equal.
+    """A coloured segment of one bar in an HTML bar chart.
 
-    `look` is a CSS class: `pale` for secondary information, `bad` for errors, or empty.
+    `start` and `end` are fractions of the chart's width. If they are equal, a dot is drawn. `look`
+    is a CSS class: `pale` for secondary information, `bad` for errors, or empty.
     """
 
     start: float
@@ -90,7 +91,7 @@ def to_minute(moment: datetime) -> str:
 
 
 def section(title: str, *parts: str, look: str = "") -> str:
-    """Return a section with a heading and the HTML `parts`, or "" if they are empty."""
+    """Return an HTML section with the heading `title`, or "" if the section has no content."""
     inner = "".join(parts)
     return f'<section class="{look}"><h2>{text(title)}</h2>\n{inner}</section>\n' if inner else ""
 

@@ -23,7 +23,7 @@ _MAX_TROUBLES = 30
 
 
 def repository_page(catalog: Catalog, now: float) -> str:
-    """Return the HTML page of a repository's catalog; `now` is in Unix seconds."""
+    """Return the HTML page that lists a repository's backups; `now` is in Unix seconds."""
     complete = [backup for backup in catalog.backups if backup.is_complete]
     facts = [backup.facts for backup in complete]
     found = [step for root in catalog.chains.roots for step in _walk(root)]
@@ -88,7 +88,7 @@ def _troubles(found: Sequence[tuple[ChainNode, int]]) -> Iterator[str]:
 
 
 def _describe_dependents(node: ChainNode) -> Iterator[str]:
-    """Yield a note on how many backups depend on a corrupt one, and so cannot be restored."""
+    """Yield a note that says how many backups cannot be restored because this backup is corrupt."""
     if node.backup.state is BackupState.DAMAGED:
         count = sum(1 for _ in _walk(node)) - 1
         if count:

@@ -40,7 +40,7 @@ class ProgressCounters:
         self.total, self._approximate_keys = total_ranges, approximate_keys
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """Record that a worker has started a range."""
+        """Record that a worker has started to back up a key range."""
         self.workers[worker] = ActiveRange(backup_range)
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
@@ -61,7 +61,7 @@ class ProgressCounters:
         self._count_finished_keys(self.workers.pop(worker, None))
 
     def range_failed(self, worker: int, backup_range: JobRange) -> None:
-        """Record that a range failed, and discard its partial counts."""
+        """Record that the backup of a key range failed, and discard what was counted for it."""
         self.failed += 1
         self._count_finished_keys(ActiveRange(backup_range))
         work = self.workers.get(worker)
@@ -70,12 +70,16 @@ class ProgressCounters:
 
     @property
     def kvs(self) -> int:
-        """The number of key-value pairs written for finished and active ranges."""
+        """The number of key-value pairs written so far, including those of
+        unfinished key ranges.
+        """
         return self._done_kvs + sum(work.kvs for work in self._active_ranges())
 
     @property
     def plain_bytes(self) -> int:
-        """The uncompressed bytes of keys and values written for finished and active ranges."""
+        """The uncompressed size of the keys and values written so far,
+        including unfinished ranges.
+        """
         return self._done_bytes + sum(work.plain_bytes for work in self._active_ranges())
 
     @property

@@ -14,7 +14,10 @@ from bkctl.ui.terminal import log
 
 
 class JsonListener(PeriodicListener):
-    """A listener that writes a run's events to the JSON log; `clock` returns monotonic seconds."""
+    """A progress listener that logs a backup's progress as JSON events.
+
+    `clock` returns monotonic seconds.
+    """
 
     def __init__(self, clock: Callable[[], float], *, says_progress: bool) -> None:
         super().__init__(clock)

@@ -17,7 +17,10 @@ _STREAM_ERRORS = (OSError, ValueError)
 
 
 def failure_line(backup_range: JobRange, kind: str, message: str = "") -> str:
-    """Format a failed range as one line: its Region, keys, error kind and optional message."""
+    """Format the line that reports a key range whose backup failed.
+
+    The line shows the Region, the start and end keys, the error kind and any error message.
+    """
     start = shorten_middle(describe_key(backup_range.raw_start_key, "(start)"), _MAX_SHOWN_KEY)
     end = shorten_middle(describe_key(backup_range.raw_end_key, "(end)"), _MAX_SHOWN_KEY)
     why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
@@ -52,7 +55,10 @@ class QuietStream:
 
 
 class LogFileOnlyStream(QuietStream):
-    """A stream whose lines go only to the log file, for use alongside a live display."""
+    """An output stream that writes progress lines only to the log file.
+
+    It is used while the terminal shows a live progress display instead.
+    """
 
     def __init__(self) -> None:
         super().__init__(io.StringIO())

@@ -27,14 +27,15 @@ def make_listener(
     clock: Callable[[], float] = time.monotonic,
     says_why: bool = True,
 ) -> Listener:
-    """Return the progress listener for a --progress mode: `auto`, `rich`, `plain` or `none`.
+    """Create the object that displays a backup's progress in the given --progress mode.
 
-    `auto` means rich on a terminal that can move its cursor, and plain otherwise. `stream` defaults
-    to stderr. If the log format is JSON, progress is JSON too, and `none` omits only the periodic
-    lines. If `says_why` is false, failed ranges are shown without their error messages, which the
-    run reports at its end.
+    The mode is `auto`, `rich`, `plain` or `none`; any other raises UsageError. `auto` selects
+    `rich` on a terminal that can move its cursor, and `plain` elsewhere. `stream` defaults to
+    stderr.
 
-    Raises UsageError for an invalid mode. The listener's own methods never raise.
+    If the log format is JSON, progress is logged as JSON too, and `none` omits only the periodic
+    lines. If `says_why` is false, failed key ranges are shown without their error messages. The
+    returned object's methods never raise.
     """
     if mode not in ("auto", "rich", "plain", "none"):
         raise UsageError(f"{mode!r} is not a valid --progress mode; use auto, rich, plain or none")
@@ -64,7 +65,11 @@ def is_screen(stream: TextIO) -> bool:
 
 
 class PlainListener(PeriodicListener):
-    """A listener that prints progress at most every ten seconds, at the end, and on failures."""
+    """A progress display that prints plain lines of text.
+
+    It prints the progress at most every ten seconds and when the run ends. It also prints each
+    failure.
+    """
 
     def __init__(
         self, stream: QuietStream, clock: Callable[[], float], *, says_why: bool = True

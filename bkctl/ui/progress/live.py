@@ -23,7 +23,10 @@ _KEY_WIDTH = 40
 
 
 class RichListener(Listener):
-    """A live display that redraws four times per second and prints failures above itself."""
+    """A progress display that is redrawn in place on the terminal four times per second.
+
+    Failures are printed above the display.
+    """
 
     def __init__(
         self,

@@ -74,7 +74,7 @@ def describe_window(backup: BackupSummary) -> str:
 
 
 def _time(ts: int) -> str:
-    """Format a TSO's time without its logical counter, as the exact TSO is shown next to it."""
+    """Format a TSO as a date and time, leaving out its logical counter."""
     return format_ts(compose(physical_ms(ts)))
 
 

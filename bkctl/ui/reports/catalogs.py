@@ -85,7 +85,7 @@ def print_catalog(page: Page, catalog: Catalog, now: float) -> None:
 
 
 def _columns(catalog: Catalog) -> tuple[str, ...]:
-    """Return the columns to print, omitting those that would be the same for every backup."""
+    """Choose the columns of the backup list, omitting those that are the same for every backup."""
     facts = [backup.facts for backup in catalog.backups]
     clusters = {each.cluster_id for each in facts if each.cluster_id}
     stores = {(each.cluster_id, each.store_id) for each in facts if each.cluster_id}
@@ -101,7 +101,7 @@ def _columns(catalog: Catalog) -> tuple[str, ...]:
 
 
 def _tree_rows(root: ChainNode, now: float, columns: Sequence[str]) -> Iterator[Row]:
-    """Yield the rows for a backup and all backups that depend on it, without recursion."""
+    """Yield the rows of the backup list for one backup and all backups that depend on it."""
     # A stack of (node, tree prefix of its own row, tree prefix of the rows below it).
     left = [(root, "", "")]
     while left:

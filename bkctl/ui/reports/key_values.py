@@ -43,7 +43,10 @@ _UNCLEAR = re.compile(r'NULL|0x.*|".*|\s.*|.*\s|', re.DOTALL)
 
 
 def answer_document(entry: Entry, end_ts: int) -> dict[str, object]:
-    """Return the result of a key lookup as JSON; `end_ts` is the TSO at which it was read."""
+    """Return a JSON object that describes one key that was looked up in a backup, and its value.
+
+    `end_ts` is the TSO as of which the key was read.
+    """
     answer = entry.answer
     return {
         "key": answer.key.hex().upper(),
@@ -58,7 +61,10 @@ def answer_document(entry: Entry, end_ts: int) -> dict[str, object]:
 
 
 def print_answer(page: Page, entry: Entry) -> None:
-    """Print a key that was found, with its value or row, size, commit timestamp and backup."""
+    """Print a key that was found in a backup, with its value or decoded table row.
+
+    The output also shows the value's size, its commit timestamp and the backup that holds it.
+    """
     answer = entry.answer
     value = answer.value or b""
     page.line(page.bold(describe_key(answer.key)))
@@ -138,7 +144,10 @@ def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
 
 
 def row_in_line(row: Row, room: int) -> str:
-    """Format a row as one line of at most `room` characters, truncating long values first."""
+    """Format a table row as one line of at most `room` characters.
+
+    Long column values are truncated first.
+    """
     cells = [(name, _in_line(_shown(value))) for name, value in row.items()]
     line = " ".join(f"{name}={text}" for name, text in cells)
     if len(line) > room:

@@ -38,9 +38,10 @@ _WIDE = 120
 
 
 class MapProblem(Struct, frozen=True):
-    """A problem in a Region map, with the affected keys as they appear in the map.
+    """An inconsistency in a Region map, the list of Regions and their key ranges.
 
-    `kind` is `overlap`, `duplicate`, `bad key` or `gap`. A gap has no Region ID.
+    `kind` is `overlap`, `duplicate`, `bad key` or `gap`. The affected keys are kept as they appear
+    in the map. A gap has no Region ID.
     """
 
     kind: str
@@ -111,7 +112,10 @@ def _plan_columns(
     chosen: dict[int, tuple[int, str]] | None,
     above: Sequence[TextColumn],
 ) -> list[TextColumn]:
-    """Return the table columns for a batch of ranges, at least as wide as those in `above`."""
+    """Build the text columns that show some of a backup plan's key ranges.
+
+    `above` holds the columns that were already printed. The new columns are at least as wide.
+    """
     least = {column.name: column.width for column in above}
 
     def column(name: str, lines: list[str], *, is_left: bool = False) -> TextColumn:
@@ -250,7 +254,11 @@ def print_replica_statuses(
 
 
 def summarize_replicas(replica_statuses: Sequence[ReplicaStatus]) -> str:
-    """Return a one-line summary of the applied Raft log entries and the replicas' completeness."""
+    """Return one line that summarizes the Raft state of the Region replicas.
+
+    It shows how many Raft log entries were applied and how many were not. It also counts the
+    replicas by how complete their data is.
+    """
     entries = sum(each.entries for each in replica_statuses)
     above = sum(each.above for each in replica_statuses)
     size = format_size(sum(each.size for each in replica_statuses))
@@ -281,7 +289,7 @@ def print_problems(page: Page, problems: Sequence[MapProblem], is_raw: bool) -> 
 
 
 def _shown_key(encoded_key: bytes, is_raw: bool) -> bytes:
-    """Return the raw key, or the encoded bytes if they cannot be decoded."""
+    """Decode a Region boundary key for display; return it unchanged if it cannot be decoded."""
     try:
         return to_raw_key(encoded_key, is_raw)
     except CorruptionError:

@@ -33,9 +33,10 @@ def prune_document(
 
 
 def removal_document(plan: PrunePlan, removed: Collection[str] | None) -> dict[str, object]:
-    """Return a JSON document that says whether each backup or unfinished backup is kept or removed.
+    """Return a JSON document that says which backups are kept and which are removed.
 
-    `removed` holds the names of the deleted directories, or is None in a dry run.
+    Unfinished backups are included. `removed` holds the names of the deleted directories, or is
+    None in a dry run.
     """
     return {
         "storage": plan.url,

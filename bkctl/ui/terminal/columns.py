@@ -35,9 +35,10 @@ class KeyRangeCell(Struct, frozen=True):
 
 
 class TextColumn:
-    """A column of a text table, which pads its cells to a common width of at least `least`.
+    """A column of a text table, whose cells are all padded to the same width.
 
-    Each cell has one line from `lines`. If `below` is passed, each cell has a second, dimmed line.
+    `lines` holds the text of each cell. `below` optionally holds a second, dimmed line for each
+    cell. `least` is the minimum width.
     """
 
     def __init__(
@@ -92,7 +93,10 @@ def print_columns(
 
 
 def key_width(page: Page, others: Sequence[TextColumn]) -> int:
-    """Return the width of the start key and end key columns that fits next to the `others`."""
+    """Return how wide each of a table's two key columns (start key and end key) may be.
+
+    They share the part of the page's width that the table's other columns, `others`, leave free.
+    """
     taken = sum(column.width + len(_SPACE) for column in others)
     return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
 
@@ -118,7 +122,10 @@ def _key_column(
     known: dict[bytes, tuple[str, str]],
     least: Mapping[str, int],
 ) -> TextColumn:
-    """Return a column that shows each key readably and in hexadecimal, at most `width` wide."""
+    """Build a table column of keys that is at most `width` characters wide.
+
+    Each key is shown twice: in readable form and in hexadecimal.
+    """
     lines, below = [], []
     for raw_key in raw_keys:
         both = known.get(raw_key)

@@ -26,7 +26,10 @@ def format_count(count: int, noun: str | None = None, plural: str | None = None)
 
 
 def format_names(names: Sequence[str], most: int = 5) -> str:
-    """Join the first `most` names and say how many more there are; return `none` if empty."""
+    """Format a list of names for a message, showing at most `most` of them.
+
+    The text says how many names were left out. An empty list is shown as `none`.
+    """
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return (", ".join(names[:most]) or "none") + more
 

@@ -77,7 +77,10 @@ def shorten_middle(text: str, width: int) -> str:
 
 
 def _tidb_key(raw_key: bytes) -> str | None:
-    """Format a TiDB key as `t100`, `t100_r500` or `t100_i2_…`; return None for other keys."""
+    """Format a TiDB key by its table ID and its row or index; return None for any other key.
+
+    For example, `t100_r500` is row 500 of table 100, and `t100_i2_…` is an entry of its index 2.
+    """
     if len(raw_key) < _TABLE_SIZE or not raw_key.startswith(b"t"):
         return None
     table_id = _number(raw_key[1:_TABLE_SIZE])

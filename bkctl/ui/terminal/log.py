@@ -107,9 +107,9 @@ def error(event: str, message: str, **fields: object) -> None:
 
 
 def detail(event: str, message: str, level: str = "info", /, **fields: object) -> None:
-    """Log an event if the log format is JSON, and do nothing if it is text.
+    """Log an event only when the log format is JSON.
 
-    Use this for events that text mode already shows as progress or as a result on stdout.
+    Use this for events that the text format already shows as progress or as a result on stdout.
     """
     if is_json():
         _emit(level, event, message, fields)

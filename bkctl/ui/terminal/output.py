@@ -83,7 +83,10 @@ def _encoded(value: object) -> str:
 
 
 def print_json_lists(lists: Iterable[tuple[str, OutputRows]]) -> None:
-    """Stream one JSON object of named lists to stdout, with one list entry per line."""
+    """Print a JSON object whose fields are lists of rows, writing one row at a time to stdout.
+
+    `lists` holds each field's name and its rows. Each row is printed on its own line.
+    """
     write = sys.stdout.write
     write("{")
     separator = ""
@@ -109,10 +112,10 @@ def print_csv(header: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 class Page(Struct, frozen=True):
-    """A writer of human-readable lines to stdout, which knows the output's width in characters.
+    """A printer of human-readable command output on stdout.
 
-    Bold and dim text are used only if `is_styled` is true. All other control characters are
-    escaped.
+    It knows the output's width in characters. Bold and dim text are used only if `is_styled` is
+    true. All other control characters are escaped.
     """
 
     width: int
@@ -159,11 +162,11 @@ class Page(Struct, frozen=True):
             sys.stdout.write(line)
 
     def bold(self, text: str) -> str:
-        """Return the text in bold type, for use in one of the next calls to `line`."""
+        """Mark text to be shown in bold when it is later printed with `line`."""
         return self._style("\x1b[1m", text)
 
     def dim(self, text: str) -> str:
-        """Return the text in dim type, for use in one of the next calls to `line`."""
+        """Mark text to be shown dimmed when it is later printed with `line`."""
         return self._style("\x1b[2m", text)
 
     def _style(self, begin: str, text: str) -> str:

@@ -11,7 +11,10 @@ _known: TableNames | None = None
 
 
 def use(names: TableNames | None) -> None:
-    """Display tables and indexes by these names from now on, or by their IDs if None."""
+    """Set the table and index names that later output shows in place of IDs.
+
+    If `names` is None, the IDs are shown.
+    """
     global _known
     _known = names
 
