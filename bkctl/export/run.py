@@ -47,7 +47,7 @@ _LEFT_OUT_FILE = "left-out-tables.txt"
 
 
 class _PersistentExecutor(LocalExecutor):
-    """An executor that keeps its workers after a run, because some ranges may be repeated."""
+    """An executor that keeps its worker processes alive, so that a table can be exported again."""
 
     def dismiss(self) -> None:
         """Do nothing, so that the workers stay available for another pass of the export."""
@@ -81,7 +81,7 @@ def plan_export(request: ExportRequest, contents: Contents) -> ExportReport:
 
 
 def _without_schemas(brange: BackupRange) -> Iterator[BackupRange]:
-    """Yield the parts of a range outside TiDB's meta keys, which are not exported as rows."""
+    """Remove TiDB's meta keys from a key range, and yield the ranges that remain to be exported."""
     keys = KeySet.of([KeyRange(brange.raw_start_key, brange.raw_end_key)])
     for each in (keys - KeySet.of([KeyRange(META, META_END)])).ranges:
         start, end = (key and encode(key) for key in (each.start_key, each.end_key))
@@ -138,9 +138,10 @@ class _ExportRun:
     def run_until_types_fit(
         self, executor: LocalExecutor, notify: Callable[[str], None]
     ) -> tuple[RunResult, list[BackupFile]]:
-        """Export all key ranges, and export a table again if a column needs a wider Parquet type.
+        """Export all key ranges, repeating any table whose values did not fit their Parquet types.
 
-        Return the result of the last pass and the files of all passes.
+        The repeated export uses more permissive types. Return the result of the last pass and the
+        files of all passes.
         """
         wide = self._destination.wide()
         result, files = self._run_once(executor, wide, notify)
@@ -200,7 +201,7 @@ def _task(task: BackupTask, request: ExportRequest, tables: Path, first_number: 
 
 
 def _next_number(files: Iterable[BackupFile]) -> int:
-    """Return the first key range number that is above those in the exported files' names."""
+    """Return the next unused key range number for naming export files, given the existing files."""
     numbers = (int(found[1]) for file in files if (found := _NUMBER.search(file.name)))
     return max(numbers, default=-1) + 1
 

@@ -87,7 +87,9 @@ def _from_file(path: Path) -> list[_Rule]:
 
 
 def _parse(text: str, where: str) -> list[_Rule]:
-    """Parse one line of a table filter into a list with its rule; a comment gives []."""
+    """Parse one line of a table filter. Return a list of one rule, or an empty
+    list for a comment.
+    """
     if not text or text.startswith("#"):
         return []
     takes = not text.startswith("!")

@@ -61,7 +61,7 @@ class TablePart(Struct, frozen=True):
 
     @property
     def end(self) -> bytes:
-        """An upper bound for these keys that still starts with `prefix`."""
+        """The exclusive end key of these rows or index entries. It also starts with `prefix`."""
         return self.prefix + _HIGHEST
 
 
@@ -121,9 +121,10 @@ def parse_written(text: str) -> bytes | None:
 
 
 def hash_range(key: bytes, first: bytes = b"", end: bytes = b"") -> tuple[bytes, bytes]:
-    """Return the raw user key range that stores the fields of the TiDB meta hash named `key`.
+    """Return the raw user key range in which TiDB stores the metadata hash named `key`.
 
-    `first` and `end` limit the range to the fields in `[first, end)`. An empty one sets no limit.
+    A hash is a map of named fields, such as the tables of a database. `first` and `end`, unless
+    empty, limit the range to the field names in `[first, end)`.
     """
     prefix = META + encode(key) + _HASH_FIELD
     return prefix + encode(first), prefix + encode(end) if end else prefix[:-1] + b"i"
@@ -135,9 +136,10 @@ def string_key(key: bytes) -> bytes:
 
 
 def field_of(raw_key: bytes, key: bytes) -> bytes:
-    """Extract the field name from `raw_key`, an entry of the TiDB meta hash named `key`.
+    """Return the field name encoded in `raw_key`, a key of TiDB's metadata hash named `key`.
 
-    Raise CorruptionError if the entry does not belong to that hash.
+    A hash is a map of named fields, such as the tables of a database. Raise CorruptionError if
+    `raw_key` does not belong to that hash.
     """
     prefix = META + encode(key) + _HASH_FIELD
     if not raw_key.startswith(prefix):

@@ -34,7 +34,10 @@ _DAY_MICROS = 86400 * 10**6
 
 
 class TooNarrowError(BkctlError):
-    """The columns in `column_ids` have values that do not fit their Arrow types."""
+    """An error raised when column values do not fit the Arrow type chosen for their export.
+
+    `column_ids` has the IDs of these columns.
+    """
 
     def __init__(self, column_ids: Iterable[int]) -> None:
         self.column_ids = tuple(column_ids)

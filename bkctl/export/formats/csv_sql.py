@@ -65,11 +65,11 @@ class TextRows(ABC):
     @property
     @abstractmethod
     def head(self) -> bytes:
-        """The bytes at the start of each file."""
+        """The header that starts each exported CSV or SQL file."""
 
     @abstractmethod
     def of(self, rows: RowBatch) -> Iterator[memoryview | bytes]:
-        """Yield the formatted rows in chunks of bytes."""
+        """Format table rows as CSV or SQL text, and yield the text in chunks of bytes."""
 
     def _texts(self, column: Column, cells: ColumnCells) -> pa.Array:
         """Return a column's values as SQL displays them, without quotes."""
@@ -239,7 +239,7 @@ def _set_sql_mode(mode: str) -> str:
 
 
 def _is_invalid_enum(cells: ColumnCells) -> Mask:
-    """Return a mask of the ENUM values with index 0, which stands for an invalid member."""
+    """Return a boolean array that marks the invalid ENUM values, which TiDB stores as 0."""
     is_invalid: Mask = (kinds.unsigned(cells.values) == 0) & ~cells.is_null
     return is_invalid
 
@@ -286,6 +286,5 @@ def _concatenate(pieces: Sequence[pa.Array | bytes], count: int) -> pa.Array:
 
 
 def _data(texts: pa.Array, first: int, last: int) -> memoryview:
-    """Return the contiguous bytes of the strings `[first, last)` of an Arrow array."""
     ends = np.frombuffer(texts.buffers()[1], np.int32)[texts.offset :]
     return memoryview(texts.buffers()[2])[int(ends[first]) : int(ends[last])]

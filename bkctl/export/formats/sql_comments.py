@@ -29,7 +29,7 @@ def for_tidb(sql: str) -> str:
 
 
 def for_tidb_and_mysql(sql: str) -> str:
-    """Return `sql` in a comment that MariaDB skips."""
+    """Wrap `sql` in an executable SQL comment that TiDB and MySQL run, but MariaDB skips."""
     return _commented(_MYSQL, sql)
 
 
@@ -56,10 +56,10 @@ def with_client_safe_comments(statement: str) -> str:
 
 
 def _commented(opening: str, sql: str) -> str:
-    """Return `sql` in a comment, or without one if a name in it would end the comment.
+    """Wrap `sql` in an executable SQL comment that starts with `opening`.
 
-    A server that skips a comment ignores the quotes in it, and would run the rest of such a name
-    as SQL. Without the comment, that server reports a syntax error instead.
+    If a quoted name in `sql` contains a comment delimiter, return `sql` unwrapped. Otherwise a
+    server that skips the comment could run the rest of that name as SQL.
     """
     return f"{opening} {_with_safe_strings(sql)} */" if fits_in_comment(sql) else sql
 

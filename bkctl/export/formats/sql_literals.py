@@ -23,9 +23,11 @@ def holds_unchecked_bytes(column: Column) -> bool:
 def json_wrapper(typed: list[TypedValue]) -> tuple[bytes, bytes]:
     """Return the SQL to put before and after a JSON literal so that its values keep their types.
 
-    JSON text shows dates, times and binary values as strings, so the SQL sets them again with
-    JSON_REPLACE. The call is in comments that only TiDB runs, because Lightning reads only literals
-    and MariaDB stores JSON as text.
+    JSON text turns dates, times and binary values into strings. The returned SQL is a JSON_REPLACE
+    call that restores the original values.
+
+    Only TiDB runs this call. It is hidden in comments from Lightning, which reads only literals,
+    and from MariaDB, which stores JSON as text.
     """
     if not typed:
         return b"", b""

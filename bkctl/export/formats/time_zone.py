@@ -36,7 +36,7 @@ def parse_zone(text: str) -> tzinfo:
 
 
 def sql_time_zone(text: str) -> str:
-    """Return the value of the time_zone variable for a valid --time-zone."""
+    """Convert a valid --time-zone argument to a value for the SQL statement `SET time_zone`."""
     return "+00:00" if text in _UTC else text
 
 

@@ -163,7 +163,10 @@ def _create(table: ExportedTable, file: str) -> str:
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:
-    """Join shell commands so that they run only if `--table` selects the table, until one fails."""
+    """Return a command for `load.sh` that runs `commands` only if the user selected `table`.
+
+    The commands run in order and stop at the first failure.
+    """
     return " &&\n  ".join((_command("wanted", table.shown_name), *commands))
 
 
@@ -193,7 +196,9 @@ def _table_commands(
 
 
 def _csv_statements(table: ExportedTable, time_zone: str, *, is_tidb: bool) -> str:
-    """Return SQL that loads a CSV file, and prints its warnings and then their number."""
+    """Return the SQL that loads a CSV file into `table`, then prints any
+    warnings and their count.
+    """
     return (
         session_settings(sql_time_zone(time_zone), is_random=table.model.auto_random_bits > 0)
         + f"{load_data_statement(table, _CSV_INPUT, is_tidb=is_tidb)};\n"

@@ -21,7 +21,7 @@ POLICIES = hash_range(b"Policies")
 
 
 class _Policy(Struct, frozen=True):
-    """TiDB's PolicyInfo; options that are not set are empty or 0."""
+    """A placement policy as TiDB stores it (PolicyInfo). Unset options are empty or 0."""
 
     name: Name
     primary_region: str = ""

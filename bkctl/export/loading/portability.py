@@ -17,10 +17,10 @@ from bkctl.tidb.values.decode_column import VECTOR
 
 
 def portable_statement(table: Table, statement: str) -> str:
-    """Return `statement`, the CREATE TABLE of `table`, with alternatives for MariaDB.
+    """Adapt the CREATE TABLE `statement` of `table` so that it also runs on MariaDB.
 
-    MariaDB gets a text column for a vector. It does not get an unenforced CHECK constraint, which
-    it would enforce against rows that may violate it.
+    On MariaDB, vector columns become text columns. CHECK constraints that TiDB does not enforce are
+    omitted there, because MariaDB would enforce them and might reject rows.
     """
     for column in table.columns:
         if column.type.kind == VECTOR:

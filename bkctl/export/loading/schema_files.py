@@ -61,7 +61,9 @@ class SchemaFiles:
             self._add_table(table)
 
     def add_pairs(self, table: ExportedTable) -> None:
-        """Add the schema files for the table that holds key-value pairs outside TiDB's tables."""
+        """Add the CREATE files for the extra table to which non-TiDB key-value
+        pairs are exported.
+        """
         self._add_database(DatabaseInfo(0, table.database, {"charset": "utf8mb4"}))
         self._add_table(table)
 
@@ -135,6 +137,9 @@ class SchemaFiles:
 
 
 def _high_counter(model: Table, name: str) -> Iterator[str]:
-    """Yield an ALTER TABLE that sets AUTO_INCREMENT, if the value is too high for CREATE TABLE."""
+    """Yield an ALTER TABLE that sets the table's next AUTO_INCREMENT value, if it is 2^63 or more.
+
+    CREATE TABLE cannot set such a value.
+    """
     if model.auto_inc_id > MAX_SIGNED:
         yield for_tidb(f"ALTER TABLE {name} AUTO_INCREMENT={model.auto_inc_id}")

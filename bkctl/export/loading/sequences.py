@@ -28,10 +28,10 @@ def sequence_statements(table: Table, name: str, create: str) -> Iterator[str]:
 
 
 def _positioning(table: Table, name: str) -> Iterator[str]:
-    """Yield the statements after which NEXTVAL returns the first value that was not allocated.
+    """Yield the SQL that makes a re-created sequence continue where the original stopped.
 
-    They name only values that the sequence can return, because MariaDB returns the value of
-    RESTART WITH as it is, and rejects one that is out of range.
+    The statements use only values that the sequence can return. MariaDB does not adjust a RESTART
+    WITH value, and rejects one that is out of range.
     """
     assert table.sequence is not None
     sequence, last = table.sequence, last_value(table)

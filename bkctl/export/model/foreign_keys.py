@@ -14,9 +14,10 @@ from bkctl.tidb.schema.table_info import UNSIGNED, ForeignKey, Name, Table
 def with_loadable_foreign_keys(
     name: TableName, table: Table, exported: Mapping[TableName, Table]
 ) -> tuple[Table, list[str]]:
-    """Return the table with the foreign keys to export, and a note for each of the others.
+    """Remove the foreign keys that TiDB never enforced, or that could not be created on import.
 
-    `exported` has all tables of the export by their lower-case names.
+    Return the resulting table, and a note for each removed foreign key. `exported` has all tables
+    of the export, keyed by lower-case name.
     """
     kept, notes = [], []
     for key in table.foreign_keys:

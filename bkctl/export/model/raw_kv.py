@@ -38,7 +38,7 @@ class ExportKeyFormat(str, Enum):
     RAW = "raw"
 
     def shown(self, raw_keys: ByteStrings) -> ByteStrings:
-        """Return the keys in this format."""
+        """Convert raw user keys to the bytes or text that the export writes for them."""
         if self is ExportKeyFormat.RAW:
             return raw_keys
         if self is ExportKeyFormat.HEX:
@@ -47,7 +47,10 @@ class ExportKeyFormat(str, Enum):
 
 
 def pairs_table(key_format: ExportKeyFormat, *, is_raw: bool, api_version: int) -> Table:
-    """Return the definition of the table `tikv.pairs`, with the columns for this API version."""
+    """Return the definition of `tikv.pairs`, the table as which non-TiDB data is exported.
+
+    Each row is one key-value pair. The columns depend on the kind of data and the TiKV API version.
+    """
     has_ts = not is_raw or api_version == API_V2
     has_expiry = is_raw and api_version in (API_V1TTL, API_V2)
     texts = "binary" if key_format is ExportKeyFormat.RAW else _CHARSET

@@ -29,12 +29,13 @@ class LeftOutTable(Struct, frozen=True):
 
 
 class ExportReport(Struct, frozen=True):
-    """The outcome of an export, or with `is_planned` of a dry run.
+    """The result of an export, or of a dry run if `is_planned` is set.
 
-    `failures` are the key ranges that could not be exported, `notes` are warnings for the user, and
+    `failures` are the key ranges that could not be exported. `notes` are warnings for the user.
     `damaged` describes the corrupt rows that were skipped. `backups` names the source backups, and
-    is empty if stores were read. The tables in `left_out` have no files; they do not keep the
-    export of the others from being completed.
+    is empty if stores were read.
+
+    `left_out` lists the tables that bkctl cannot export. The export can be complete without them.
     """
 
     to: str

@@ -9,7 +9,7 @@ from bkctl.tidb.values.table_decoder import ColumnCells
 
 
 class RowBatch(Protocol):
-    """A batch of rows that is read by column, such as `tidb.values.table_decoder.TableRows`."""
+    """The interface of a batch of table rows whose values are read one column at a time."""
 
     def __len__(self) -> int: ...
 

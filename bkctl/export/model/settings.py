@@ -16,12 +16,16 @@ if TYPE_CHECKING:
 
 
 class ExportSettings(BackupTask, frozen=True):
-    """The export settings for workers; `tables` is the path of the saved ExportedTables.
+    """The settings that tell worker processes what to export and how to write the files.
 
-    A file is finished once it reaches `file_size` bytes. File names contain the number of their key
-    range, counted from `first_number`. TIMESTAMPs are written in `time_zone`, or in UTC if it is
-    empty. With `skips_damaged`, corrupt rows are skipped and listed. `chain` names the source
-    backups in `chain_storage`, oldest first, and is empty if stores are read.
+    `tables` is the path of a file that lists the tables to export. A new data file is started after
+    `file_size` bytes. File names contain a key range number, which starts at `first_number`.
+
+    TIMESTAMPs are written in `time_zone`, or in UTC if it is empty. With `skips_damaged`, corrupt
+    rows are skipped and listed.
+
+    `chain` names the source backups in `chain_storage`, oldest first. It is empty if the source is
+    a set of stores.
     """
 
     tables: Path = Path()

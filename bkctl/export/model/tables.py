@@ -62,7 +62,9 @@ class ExportedTable(Struct, frozen=True):
 
     @property
     def is_computed(self) -> bool:
-        """Whether all columns are generated; only the SQL format can represent such rows."""
+        """Whether the table has only generated columns. Such a table can be
+        exported only as SQL.
+        """
         return bool(self.ids) and not data_columns(self.model)
 
     @property
@@ -93,10 +95,10 @@ class ExportedTables(Struct, frozen=True, dict=True):
         return {each: table for table in self.tables for each in table.ids}
 
     def of(self, part: TablePart | None) -> ExportedTable | None:
-        """Return the exported table to which the row keys with the prefix `part` belong.
+        """Return the exported table that receives the keys with the TiDB key prefix `part`.
 
-        Return None for index entries and for tables that are not exported. Keys outside TiDB's
-        tables belong to the table `pairs`.
+        Return None for an index, or for a table that is not exported. For keys that belong to no
+        TiDB table, return `self.pairs`, the extra table of key-value pairs.
         """
         if part is None or part.table_id < 0 or not self.has_schemas:
             return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key
@@ -104,7 +106,7 @@ class ExportedTables(Struct, frozen=True, dict=True):
 
     @property
     def keys(self) -> KeySet:
-        """The raw user keys that are exported."""
+        """The key ranges that the export covers, as raw user keys."""
         if not self.has_schemas:
             return ALL_KEYS
         parts = (TablePart(each) for each in self.by_id)

@@ -57,7 +57,9 @@ class Destination:
         return self.storage.url if self.storage.discards else f"{self.storage.url}/{self.name}"
 
     def saved_settings(self) -> Mapping[str, object]:
-        """Return the settings of the unfinished export here, or {} if there is none."""
+        """Return the settings of the unfinished export in this directory, or {}
+        if there is none.
+        """
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
@@ -85,9 +87,10 @@ class Destination:
             yield
 
     def is_started(self, *, resumes: bool) -> bool:
-        """Return whether the directory holds an unfinished export to resume, or False if empty.
+        """Return True if the directory holds an unfinished export, and False if it is empty.
 
-        Raise UsageError if it holds anything else, or an unfinished export and `resumes` is False.
+        Raise UsageError if it holds anything else. An unfinished export also raises UsageError
+        unless `resumes` is set.
         """
         present = {info.name.removeprefix(self._named("")) for info in self.backup_dir.list_files()}
         if METADATA in present:
@@ -121,7 +124,9 @@ class Destination:
                 )
 
     def wide(self) -> Wide:
-        """Return the columns that an earlier run found to need a wider Parquet type."""
+        """Return the columns whose values did not fit their Parquet type in an
+        earlier export run.
+        """
         if self.storage.stat(self._named(_WIDE)) is None:
             return {}
         return msgspec.json.decode(self.storage.read(self._named(_WIDE)), type=Wide)
@@ -153,9 +158,11 @@ class Destination:
         return self.storage.read(self._named(name)).decode(errors="replace")
 
     def finish(self, metadata: str, named: Iterable[str]) -> None:
-        """Finalize the export: keep the files `named`, write `metadata`, and delete the work files.
+        """Mark the export as complete by writing its `metadata` file, and delete its temporary
+        files.
 
-        Raise StorageError if a named file is missing, or if another run has taken over the lock.
+        `named` lists the files that belong to the export. Raise StorageError if one of them is
+        missing, or if another run has taken over the directory's lock.
         """
         if self.storage.discards:
             return

@@ -104,7 +104,10 @@ class OutputFile:
             raise self._error(e) from None
 
     def finish(self, *, sync: bool) -> FinishedSst:
-        """Close the file, after syncing it if `sync` is set, and return its path, size and IV."""
+        """Close the file, and return its path, size and encryption initialization vector (IV).
+
+        With `sync`, the data is flushed to disk first.
+        """
         if sync:
             try:
                 self._file.flush()

@@ -49,9 +49,10 @@ _MARK, _LEAST_MARK = 9, 0xF7
 
 
 class TooNarrowColumnError(BkctlError):
-    """Some columns need a wider type, so their table must be exported again.
+    """An error raised when column values do not fit their Parquet types.
 
-    The message is the table ID followed by the column IDs.
+    The table must then be exported again with more permissive types. The message is the table ID
+    followed by the column IDs.
     """
 
     kind = "too_narrow"
@@ -81,7 +82,7 @@ class RowFiles:
         return self._saved_bytes + (0 if self._file is None else self._file.plain_bytes)
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Write the rows in a batch of scanned entries, skipping keys that are not exported."""
+        """Export the table rows in a batch of scanned key-value pairs, skipping unselected keys."""
         for part, piece in by_part(batch):
             table = self._tables.of(part)
             if table is None or (self._task.file_format != "sql" and table.is_computed):
@@ -131,7 +132,9 @@ class RowFiles:
     def _write_table(
         self, table: ExportedTable, raw_keys: ByteStrings, stored: ByteStrings
     ) -> None:
-        """Write rows of a table, skipping corrupt rows if the task allows that."""
+        """Write rows of a table to its export file. With --skip-damaged,
+        corrupt rows are skipped.
+        """
         for _ in range(_FEW_DAMAGED):
             if not len(raw_keys):
                 return
@@ -247,10 +250,7 @@ def export_raw(
     saver: Saver,
     advance: Callable[[int, int], None],
 ) -> list[PendingFile]:
-    """Export a key range of RawKV data, and return its files.
-
-    Errors from `RowFiles` and from `advance` are passed on.
-    """
+    """Write the RawKV data of one key range to export files, and return these files."""
     files = RowFiles(task, number, brange, saver)
     bounds = brange.data_start_key, brange.data_end_key
     scanner = RawScanner(database, task.family, *bounds, task.raw_layout)
@@ -265,7 +265,9 @@ def export_raw(
 
 
 def _values_of(entries: EntrySegment, long_values: ByteStrings) -> ByteStrings:
-    """Return the entries' values, merging inlined values with those from the default CF."""
+    """Return the value of each scanned write record, whether inlined or stored
+    in the default CF.
+    """
     short = entries.short_values
     if not len(long_values):
         return short
@@ -298,11 +300,10 @@ def _is_of(raw_key: bytes, table_id: int) -> bool:
 
 
 def are_schemas(raw_keys: ByteStrings) -> Mask:
-    """Return a mask that marks TiDB's meta keys among raw user keys.
+    """Return a boolean array that marks which of `raw_keys` hold TiDB's schema metadata.
 
-    An application key that merely starts with `m`, such as `metrics/1`, is not marked. A meta key
-    is `m`, a name in groups of eight bytes that each end with a marker (F7 to FF), a type, and
-    possibly a field.
+    Such keys start with `m`, followed by an encoded name. An application key that merely starts
+    with `m`, such as `metrics/1`, is not marked.
     """
     found = np.zeros(len(raw_keys), np.bool_)
     long = np.flatnonzero(raw_keys.lengths > _MARK)

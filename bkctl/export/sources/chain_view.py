@@ -24,7 +24,9 @@ _GROUP = 9
 
 
 class ChainView(Database):
-    """A Database that scans the SST files of a backup chain, without using RocksDB."""
+    """A read-only view of a backup chain's SST files that can be scanned like a
+    store's database.
+    """
 
     def __init__(self, spec: StorageSpec, names: Sequence[str], cipher: Cipher | None) -> None:
         self._storage = open_storage(spec)
@@ -40,7 +42,10 @@ class ChainView(Database):
     def scan(
         self, family: str, lower: bytes, upper: bytes, *, readahead: int | None = None
     ) -> RecordScan:
-        """Return an empty scan: only the lock CF is read this way, and backups have no locks."""
+        """Return an empty scan of the lock column family, because backups contain no locks.
+
+        Other column families must be read with `scan_columns`.
+        """
         if family != "lock":
             raise ValueError(f"column family {family} of a backup must be read with scan_columns")
         return _EmptyScan()
@@ -54,7 +59,7 @@ class ChainView(Database):
 
 
 class ChainColumns(ColumnScan):
-    """A vectorized scan of one column family of a backup chain."""
+    """A scan that reads one column family of a backup chain in batches of keys and values."""
 
     def __init__(self, records: ChainRecords, lower: bytes, upper: bytes) -> None:
         self._records, self._end = records, upper
@@ -83,7 +88,7 @@ class ChainColumns(ColumnScan):
 
 
 def _without_ts(data_key: bytes) -> bytes:
-    """Return a data key without its timestamp, if it has one; backup files split at user keys."""
+    """Return a data key without its MVCC timestamp suffix, if it has one."""
     is_versioned = len(data_key[1:]) % _GROUP == TS_SIZE
     return data_key[:-TS_SIZE] if is_versioned else data_key
 

@@ -154,7 +154,9 @@ def chain_contents(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> Iterator[ChainContents]:
-    """Open the backup chain that `open_chain` selects, and yield its contents to export."""
+    """Open a backup and the backups it depends on, and yield the tables and key
+    ranges to export.
+    """
     with open_storage(spec) as storage:
         check_apart_from_backups(request.to, spec, storage)
         reader = open_chain(storage, name, at, store_id=store_id, cipher=cipher)
@@ -162,7 +164,10 @@ def chain_contents(
 
 
 def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:
-    """Yield a message for each table with missing keys, and one for all other missing keys."""
+    """Yield messages that describe the key ranges missing from a backup.
+
+    There is one message per affected table, and one for all keys outside these tables.
+    """
     others, of_tables = list[KeyRange](), dict[str, list[KeyRange]]()
     for keys in missing.ranges:
         table = tables.by_id.get(table_of(keys.start_key) or 0)
@@ -188,7 +193,7 @@ def _range_of(keys: KeyRange, has_plain_keys: bool) -> BackupRange:
 
 
 def _live(file: BackupFile, has_plain_keys: bool) -> LiveFile:
-    """Describe a backup file as a LiveFile, so that the planner for stores can estimate sizes."""
+    """Describe a backup's SST file as if it belonged to a store, so that sizes can be estimated."""
     first = DATA_PREFIX + file.start_key
     if not has_plain_keys:
         # A file that starts before TiDB's meta keys usually contains only meta keys.

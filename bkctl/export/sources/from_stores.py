@@ -127,16 +127,21 @@ class StoreContents:
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Export the remaining ranges; raise BkctlError if the local clock is behind the data."""
+        """Export the unfinished key ranges from the stores.
+
+        When exporting as of the current time, raise BkctlError if the stores have commits that are
+        later than this machine's clock.
+        """
         result = run_plan(self._job, self._read, claimed, context, specify)
         if self._is_now and not result.cancelled:
             check_clock(self._job.stores, self.end_ts, result.newest_ts)
         return result
 
     def _read_schemas(self, peek: _Peek, *, may_be_missing: bool) -> Schemas:
-        """Read TiDB's schemas; with `may_be_missing`, return none if they are unavailable.
+        """Read the database and table definitions that TiDB keeps in the stores.
 
-        Without schemas, all keys are exported as key-value pairs.
+        If they are unavailable and `may_be_missing` is set, return empty schemas. All keys are then
+        exported as key-value pairs.
         """
         try:
             with peek() as schemas:
@@ -208,9 +213,10 @@ def store_contents(
 
 
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
-    """Yield a warning if the stores also have data of the other mode (RawKV or transactional).
+    """Check that the stores hold the requested kind of data, RawKV or transactional.
 
-    Raise UsageError if they have only RawKV data and `--raw` is not set.
+    Yield a warning if they also hold the other kind. Raise UsageError if they have only RawKV data
+    and `--raw` is not set.
     """
     files = [file for source in stores.sources for file in source.live_files()]
     has_transactions = any(

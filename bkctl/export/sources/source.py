@@ -46,7 +46,7 @@ class Contents(Protocol):
 
     @property
     def refused(self) -> Sequence[RangeFailure]:
-        """The key ranges that are known to fail before any data is read."""
+        """The key ranges that planning has already found impossible to export."""
 
     @property
     def ranges(self) -> Sequence[BackupRange]:
@@ -66,7 +66,7 @@ class Contents(Protocol):
 
     @property
     def notes(self) -> Sequence[str]:
-        """Warnings for the user."""
+        """The warnings about this export source to show to the user."""
 
     @property
     def backups(self) -> tuple[str, ...]:
@@ -86,7 +86,9 @@ class Contents(Protocol):
     def run(
         self, storage: Storage, claimed: Claimed, context: RunContext, specify: Specify
     ) -> RunResult:
-        """Export the unfinished key ranges; errors of individual ranges are in the result."""
+        """Export the unfinished key ranges. A range that fails is reported in
+        the returned result.
+        """
 
 
 def tables_to_export(

@@ -66,7 +66,10 @@ def differences(old: Table, new: Table) -> Iterator[str]:
 
 
 def losses(old: Table, new: Table) -> Iterator[str]:
-    """Yield the options of `old` that are missing in `new` and that do not affect stored rows."""
+    """Yield the options that the backed-up table `old` has but the re-created table `new` lacks.
+
+    Only options that do not affect the stored rows are compared.
+    """
     for attribute, name in _OPTIONS.items():
         if getattr(old, attribute) != getattr(new, attribute):
             yield name

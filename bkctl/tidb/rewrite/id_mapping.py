@@ -26,9 +26,10 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class MovedPart(Struct, frozen=True):
-    """Maps the rows or one index of a table or partition from its old to its new key prefix.
+    """The old and new key prefix of a table's rows, or of one index, in a restore to a new table.
 
-    `renumber` rewrites the IDs inside a value.
+    Each partition has its own prefixes. `renumber` converts a stored row or index value to the new
+    table's column and partition IDs.
     """
 
     old: TablePart
@@ -41,7 +42,9 @@ class MovedPart(Struct, frozen=True):
         return self.old.index_id is None
 
     def moved(self, raw_key: bytes) -> bytes:
-        """Return a key of the old table with the new table's prefix."""
+        """Convert a key of the backed-up table to a key of the new table by
+        replacing its prefix.
+        """
         return self.new.prefix + raw_key[len(self.old.prefix) :]
 
 
@@ -81,7 +84,9 @@ def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:
 
 
 def _stored_indexes(old: Table, new: Table) -> Iterator[tuple[Index, Index]]:
-    """Yield the indexes whose keys are moved, each with its counterpart in `new`."""
+    """Yield each index of `old` that is copied from the backup, with the
+    matching index of `new`.
+    """
     for index in old.indexes:
         other = same_index(index, new)
         is_handle = index.is_primary and old.is_clustered
@@ -115,7 +120,10 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
 
 
 def _needs_fill(column: Column, created: Column) -> bool:
-    """Return whether a row without this column would get a different default in the new table."""
+    """Return whether the column's old default must be written into rows that do not store it.
+
+    This is necessary if the new table would show a different default for these rows.
+    """
     defaults = (column.origin_default, column.origin_default_bit)
     return (
         defaults != (None, None)

@@ -41,9 +41,10 @@ Fills = Mapping[int, "StoredValue | None"]
 
 
 class _Head(Struct, frozen=True):
-    """The new column IDs and value order for all format 2 rows that have the same header.
+    """A plan for rewriting a row in TiDB's row format 2 with new column IDs.
 
-    Each item of `order` is the position of a value in the old row, or a default value to insert.
+    All rows with the same header share one plan. Each item of `order` is the position of a value in
+    the old row, or a default value to insert.
     """
 
     old_count: int

@@ -10,7 +10,10 @@ _SETTING = b"new_collation_enabled"
 
 
 def new_collations(schemas: SchemaReader) -> bool | None:
-    """Return whether new collations are enabled, or None if mysql.tidb does not exist."""
+    """Return whether the cluster uses TiDB's new collation framework.
+
+    Return None if the system table mysql.tidb, which records this, does not exist.
+    """
     for database in schemas.databases:
         if database.name.lower() == "mysql":
             for table in schemas.tables(database):
@@ -20,9 +23,10 @@ def new_collations(schemas: SchemaReader) -> bool | None:
 
 
 def read_new_collations(schemas: SchemaReader, table: TableInfo) -> bool:
-    """Return whether `table`, which is mysql.tidb, enables new collations.
+    """Return whether the cluster uses TiDB's new collation framework, according to mysql.tidb.
 
-    A cluster without that row predates the feature, so the result is False.
+    `table` must be that system table. Return False if it has no row for this setting, as in
+    clusters older than the framework.
     """
     name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
     part = TablePart(table.id)

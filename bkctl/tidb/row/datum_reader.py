@@ -40,7 +40,7 @@ class DatumReader:
 
     @cached_property
     def data(self) -> U8:
-        """The buffer that holds all decoded values; access it only after all reads."""
+        """The buffer that holds the decoded column values. Access it only after the last read."""
         return np.concatenate((*self._buffers, np.zeros(SLACK, np.uint8)))
 
     def read(self, places: I64, at: I64) -> Found:
@@ -87,7 +87,10 @@ class DatumReader:
             raise DamagedRowError(int(places[is_over.argmax()]), "the row is truncated")
 
     def _read_with_flag(self, flag: int, places: I64, at: I64) -> Found:
-        """Read datums that all have the type `flag`; `at` points just after the flag bytes."""
+        """Read one column value from each selected row, where all values have the type `flag`.
+
+        `at` has the offsets just after the type flags.
+        """
         if flag == NULL:
             return at, np.full_like(at, -1), at
         if flag == _TEXT:
@@ -115,7 +118,7 @@ class DatumReader:
         return self._one_by_one(places, at)
 
     def _sorted_texts(self, places: I64, at: I64) -> Found:
-        """Decode memcomparable strings: groups of eight bytes, each followed by a marker byte."""
+        """Decode one string from each selected row, in TiDB's order-preserving key encoding."""
         groups, rows = np.zeros_like(at), np.arange(len(at))
         while len(rows):
             groups[rows] += 1
@@ -138,7 +141,7 @@ class DatumReader:
         return starts, groups * _SIZE + self._data[ends - 1] - _WHOLE_MARK, ends
 
     def _one_by_one(self, places: I64, at: I64) -> Found:
-        """Read datums one at a time, for the types that have no vectorized decoder."""
+        """Decode column values row by row, for the types that cannot be decoded as a batch."""
         values, ends = [], []
         for place, begin in zip(places.tolist(), (at - 1).tolist(), strict=True):
             start = int(self._rows.starts[place])

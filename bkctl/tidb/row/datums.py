@@ -38,7 +38,7 @@ def read_datum(data: bytes, at: int) -> tuple[bytes | None, int]:
         )
     value, end = read(data, at + 1)
     if end > len(data):
-        raise CorruptionError("a column value is truncated in the stored row")
+        raise CorruptionError("the data is corrupt: a column value is truncated in the stored row")
     return value, end
 
 
@@ -59,7 +59,7 @@ def _text(data: bytes, at: int) -> tuple[bytes, int]:
     while end <= len(data) and data[end - 1] == 0xFF:
         end += _GROUP
     if end > len(data):
-        raise CorruptionError("a string value is truncated in the stored row")
+        raise CorruptionError("the data is corrupt: a string value is truncated in the stored row")
     return decode(data[at:end]), end
 
 
@@ -103,7 +103,6 @@ def _uvarint(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _json(data: bytes, at: int) -> tuple[bytes, int]:
-    """Read a binary JSON value, whose leading type code determines how its length is found."""
     kind = data[at] if at < len(data) else 0
     end = at + 1
     if kind in (1, 3):  # objects and arrays store their size after their count

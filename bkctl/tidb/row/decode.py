@@ -27,7 +27,10 @@ _TEXT = b"\x01"
 
 
 class StoredRows:
-    """A batch of encoded rows in either format; a corrupt row raises DamagedRowError."""
+    """A batch of stored TiDB rows, in row format 1 or 2, that is decoded one column at a time.
+
+    A corrupt row raises DamagedRowError.
+    """
 
     def __init__(self, rows: ByteStrings) -> None:
         self._count, self._data = len(rows), rows.data
@@ -50,7 +53,9 @@ class StoredRows:
         return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
 
     def _grouped(self, rows: ByteStrings) -> Iterator[tuple[I64, NewRows | OldRows]]:
-        """Group the rows by format, and yield each group's row indexes and decoder."""
+        """Group stored rows by row format, and yield the row indexes and a
+        decoder for each group.
+        """
         if not rows.lengths.all():
             raise _truncated_row(int(rows.lengths.argmin()))
         is_new = rows.data[rows.starts] == _FORMAT_2
@@ -83,7 +88,10 @@ def _group_by_shape(rows: ByteStrings, places: I64) -> Iterator[tuple[I64, NewRo
 
 @contextmanager
 def _mapping_row_indexes(places: I64) -> Iterator[None]:
-    """Convert the row index in a DamagedRowError from an index into `places` to a batch index."""
+    """Make a DamagedRowError raised for a subset of rows report the row's index in the full batch.
+
+    `places` has the batch index of each row in the subset.
+    """
     try:
         yield
     except DamagedRowError as e:

@@ -16,7 +16,10 @@ _MOST_COLUMNS = 1 << 13
 
 
 class OldRows:
-    """A batch of rows in format 1; `data` is the buffer that holds their decoded values."""
+    """A batch of table rows stored in TiDB's older row format (version 1).
+
+    `data` is the buffer that holds their decoded column values.
+    """
 
     def __init__(self, rows: ByteStrings) -> None:
         self._rows, self._reader, self._count = rows, DatumReader(rows), len(rows)

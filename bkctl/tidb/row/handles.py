@@ -20,16 +20,16 @@ _SIZE = 8
 
 
 class Handles:
-    """Decodes the row IDs or clustered primary keys that end the keys of a batch of table rows."""
+    """Extracts the row ID or clustered primary key from the key of each row in a batch."""
 
     def __init__(self, table: Table, handles: ByteStrings) -> None:
         self._table, self._handles = table, handles
 
     def values(self, column: Column) -> ByteStrings | None:
-        """Return the values of a primary key column, decoded from the row keys into row format 2.
+        """Return each row's value of a primary key column, extracted from the row's key.
 
-        Return None if the column is not stored in the keys. Raise DamagedRowError if a key does not
-        match the table's primary key.
+        The values are encoded as in TiDB's row format 2. Return None if the column is not stored in
+        the keys. Raise DamagedRowError if a key does not match the table's primary key.
         """
         if self._table.pk_is_handle and column.has(PRIMARY):
             return self.numbers

@@ -55,14 +55,14 @@ def with_counters(document: Mapping[str, object], counters: Counters) -> dict[st
 
 
 def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], str]:
-    """Adapt a TableInfo so that `br restore` keeps an AUTO_INCREMENT value of 2^63 or more.
+    """Adapt a table definition so that `br restore` keeps an AUTO_INCREMENT value of 2^63 or more.
 
     Return the TableInfo to write into backupmeta, and a table option that the user must set after
     the restore. The option is empty unless the table has AUTO_ID_CACHE=1.
 
-    TiDB ignores such an `auto_inc_id` when it creates a table, because the value is negative in its
-    stored form. It applies `auto_inc_id_extra` whatever the sign, and that field sets the same
-    counter unless the table has AUTO_ID_CACHE=1.
+    Such a value is stored as a negative number, which TiDB ignores in the field `auto_inc_id`. TiDB
+    does accept it in `auto_inc_id_extra`, which sets the same counter unless the table has
+    AUTO_ID_CACHE=1.
     """
     result, stored = dict(document), document.get("auto_inc_id")
     if not isinstance(stored, int) or stored >= 0 or document.get("sequence") is not None:
@@ -73,7 +73,10 @@ def for_br_restore(document: Mapping[str, object]) -> tuple[dict[str, object], s
 
 
 def decode_next_value(stored: int, is_unsigned: bool) -> int:
-    """Return the next value of a counter that backupmeta records as a signed 64-bit integer."""
+    """Return the next value of an ID counter, such as AUTO_INCREMENT, from its backupmeta field.
+
+    The field is a signed 64-bit integer even if the counter is unsigned.
+    """
     if is_unsigned:
         return stored & MAX_UNSIGNED
     # br lets an exhausted counter overflow.
@@ -81,9 +84,10 @@ def decode_next_value(stored: int, is_unsigned: bool) -> int:
 
 
 def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
-    """Return the next ID of a counter, given the last allocated IDs in its stored copies.
+    """Return the next ID that a counter such as AUTO_INCREMENT will allocate.
 
-    The highest copy is used. An exhausted counter stays at its limit.
+    `stored` has the last allocated ID from each stored copy of the counter, and the highest is
+    used. An exhausted counter stays at its limit.
     """
     if not is_unsigned:
         return min(max((0, *stored)) + 1, MAX_SIGNED)

@@ -110,10 +110,10 @@ def string_literal(text: str) -> str:
 
 
 def conditional(marker: str, text: str) -> str:
-    """Return `text` in a comment that only the servers which know `marker` execute.
+    """Wrap SQL in an executable comment, such as `/*T! … */`, that only some servers run.
 
-    Other servers end the comment at the first `*/`, even inside a name or a string, and would
-    execute the rest. So text that contains a comment delimiter is returned without a comment.
+    `marker` selects the servers. If `text` contains a comment delimiter, it is returned unwrapped,
+    because other servers could end the comment early and run the rest.
     """
     return text if "*/" in text or "/*" in text else f"/*{marker} {text} */"
 
@@ -296,7 +296,10 @@ def _charset(table: Table, kind: FieldType) -> str:
 
 
 def _for_mysql(charset: str) -> str:
-    """Wrap a character set or collation clause in a MySQL 8 comment if MariaDB rejects it."""
+    """Hide a character set or collation clause from MariaDB if MariaDB does not support it.
+
+    The clause is wrapped in a comment that MySQL 8 executes.
+    """
     return f"/*!80000 {charset} */" if _ONLY_IN_MYSQL.search(charset) else charset
 
 
@@ -369,7 +372,9 @@ def index_definition(table: Table, index: Index) -> str:
 
 
 def _options(table: Table) -> str:
-    """Return the table options that follow the columns, including the backup's ID counters."""
+    """Return the table options of a CREATE TABLE statement, such as the next
+    AUTO_INCREMENT value.
+    """
     parts = []
     if table.charset:
         parts.append(_for_mysql(f"DEFAULT CHARSET={table.charset}"))

@@ -32,7 +32,10 @@ class _Outcome(Struct, frozen=True):
 
 
 class DdlJob(Struct, frozen=True):
-    """The fields of a DDL job that concern table IDs. `start_ts` is when it was submitted."""
+    """A TiDB DDL job, reduced to the fields needed to track table and partition IDs.
+
+    `start_ts` is the time at which the job was submitted.
+    """
 
     type: int
     state: int = 0
@@ -62,17 +65,19 @@ class DdlJob(Struct, frozen=True):
 
     @property
     def retires_table(self) -> bool:
-        """Whether no table has the ID `table_id` after the job."""
+        """Whether the DDL job takes the ID `table_id` out of use, as DROP TABLE does."""
         return self.type in _DROP | _REPARTITION or self.type == _TRUNCATE_TABLE
 
     @property
     def backfills_rows(self) -> bool:
-        """Whether the job writes rows under new IDs before the table uses these IDs."""
+        """Whether the DDL job copies rows to new table or partition IDs before
+        switching to them.
+        """
         return self.type in _REPARTITION or self.type == _REORGANIZE_PARTITION
 
     @property
     def backfills_indexes(self) -> bool:
-        """Whether the job may write the entries of an index before that index is public."""
+        """Whether the DDL job may write index entries before queries can use the index."""
         return self.type in _BACKFILL_INDEXES
 
 

@@ -58,11 +58,13 @@ class DatabaseInfo(Struct, frozen=True):
 
 
 class TableInfo(Struct, frozen=True, dict=True):
-    """A table, view or sequence, with the JSON of its TableInfo in `stored`.
+    """A table, view or sequence found in TiDB's metadata.
 
-    `partitions` is empty for a table that is not partitioned, and `indexes` has only public
-    indexes. `problem` is set if the TableInfo cannot be read; then only the database and possibly
-    the name are known.
+    `stored` is its definition as JSON. `partitions` is empty if the table is not partitioned.
+    `indexes` omits indexes that are being added or dropped.
+
+    If the definition cannot be read, `problem` says why. Only the database and possibly the name
+    are known then.
     """
 
     database: DatabaseInfo
@@ -75,7 +77,7 @@ class TableInfo(Struct, frozen=True, dict=True):
 
     @cached_property
     def document(self) -> Document:
-        """The complete parsed TableInfo; raises CorruptionError if it is implausibly large."""
+        """The table's full definition as parsed JSON. Raises CorruptionError if it is too large."""
         return _parse(self.stored, self.name.encode())
 
     def matches(self, wanted: TableFilter) -> bool:
@@ -105,7 +107,7 @@ class TableInfo(Struct, frozen=True, dict=True):
 
     @property
     def physical_names(self) -> dict[int, str]:
-        """The name for each physical ID: `db.table`, or `db.table/partition`."""
+        """A mapping from the table's ID and partition IDs to `db.table` or `db.table/partition`."""
         parts = {each.id: f"{self.full_name}/{each.name}" for each in self.partitions}
         return {self.id: self.full_name, **parts}
 
@@ -167,7 +169,11 @@ class SchemaReader:
             self._read_counters_in(database.id)
 
     def table_info_with_counters(self, table: TableInfo) -> Document:
-        """Return the TableInfo as br writes it: with ID counters, and only with public indexes."""
+        """Return a table's definition in the form that br writes to backupmeta.
+
+        It includes ID counters such as AUTO_INCREMENT, and omits indexes that are being added or
+        dropped.
+        """
         first_database = _integer(table.document, "old_schema_id")
         if first_database:  # TiDB can keep counting there after that database was dropped.
             self._read_counters_in(first_database)
@@ -210,7 +216,10 @@ def to_json(document: Document) -> bytes:
 
 
 def read_database(data: bytes) -> DatabaseInfo:
-    """Parse a DBInfo from backupmeta, undoing br's renaming of system databases."""
+    """Parse a database definition (DBInfo) from backupmeta.
+
+    System databases, which br stores under temporary names, get their original names back.
+    """
     database = _database(_parse(data, b"DBInfo"), b"DBInfo")
     return structs.replace(database, name=database.name.removeprefix(_RENAMED))
 

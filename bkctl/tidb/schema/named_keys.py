@@ -23,9 +23,10 @@ _MARKS = frozenset({"", "_", ":"})
 
 
 class _Meaning(Struct, frozen=True):
-    """One interpretation of a named key: a table or partition, and the text after its name.
+    """One way to interpret a key that the user wrote with a table name, such as `shop.orders_r7`.
 
-    `written` is the same key with numeric IDs. `raw_key` is None if that is not a valid key.
+    `id` is the table or partition ID, and `rest` is the text after the name. `written` is the key
+    with numeric IDs in place of names. `raw_key` is the encoded key, or None if the key is invalid.
     """
 
     table: TableInfo
@@ -43,7 +44,7 @@ class NamedKeys:
 
     @classmethod
     def read(cls, schemas: SchemaReader, texts: Sequence[str]) -> NamedKeys:
-        """Return a resolver for `texts`, loading only the databases that they can refer to.
+        """Load the table schemas needed to resolve the table names in the keys `texts`.
 
         Raise UsageError if the data has no TiDB schemas.
         """
@@ -110,7 +111,9 @@ def _strip_name(name: str, text: str) -> str | None:
 
 
 def _with_number(table: TableInfo, rest: str) -> str:
-    """Return the text after a table name, with any index name replaced by the index ID."""
+    """Replace the index name in `rest`, the part of a key after the table name,
+    with the index ID.
+    """
     if rest.startswith(":"):
         # If both `by` and `by_day` match, prefer the longer name.
         for index in sorted(table.indexes, key=lambda each: len(each.name), reverse=True):

@@ -12,7 +12,10 @@ from bkctl.tidb.schema.table_info import Sequence, Table
 
 
 def last_value(table: Table) -> int:
-    """Return the last value that a sequence allocated, or the value before its start."""
+    """Return the last value that an SQL sequence allocated.
+
+    For a sequence that was never used, return the value that precedes its start.
+    """
     assert table.sequence is not None
     sequence = table.sequence
     # br lets a counter at the largest value overflow; no sequence can reach the smallest one.
@@ -24,7 +27,9 @@ def last_value(table: Table) -> int:
 
 
 def restart_statements(table: Table, name: str) -> list[str]:
-    """Return the statements that set the position of the new sequence `name` in TiDB."""
+    """Return the SQL that makes the re-created sequence `name` continue where
+    the original stopped.
+    """
     assert table.sequence is not None
     sequence, last = table.sequence, last_value(table)
     step = 1 if sequence.increment > 0 else -1
@@ -38,10 +43,10 @@ def restart_statements(table: Table, name: str) -> list[str]:
 
 
 def _counts_from_bound(table: Table, sequence: Sequence) -> bool:
-    """Return whether a CYCLE sequence has wrapped around and no longer steps from its START value.
+    """Return whether a CYCLE sequence has wrapped around to values that START no longer determines.
 
-    After its first round, a sequence counts from MINVALUE, or from MAXVALUE if it descends. That
-    matters only if START is not a multiple of the increment away from that bound.
+    After wrapping around, a sequence counts from MINVALUE, or from MAXVALUE if it descends. The
+    result is False if counting from that bound gives the same values as counting from START.
     """
     bound = sequence.min_value if sequence.increment > 0 else sequence.max_value
     if not sequence.is_cycle or (sequence.start - bound) % sequence.increment == 0:

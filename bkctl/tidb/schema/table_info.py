@@ -165,9 +165,9 @@ class ForeignKey(Struct, frozen=True):
 
     @property
     def is_enforced(self) -> bool:
-        """Return whether TiDB checks the key and cascades along it.
+        """Return whether TiDB enforces this foreign key, including its cascading actions.
 
-        Keys of version 0 have no effect. They were created by TiDB 6.5 or older, or while
+        A foreign key has no effect if it was created by TiDB 6.5 or older, or while
         tidb_enable_foreign_key was off.
         """
         return self.version > 0
@@ -226,8 +226,8 @@ class Sequence(Struct, frozen=True):
 class Table(Struct, frozen=True):
     """The definition of a table, view or sequence (TiDB's TableInfo).
 
-    `max_col_id` reveals whether columns were dropped; rows may still contain their values. The
-    counters are next values, as `bkctl.tidb.schema.counters` describes them.
+    `max_col_id` is the highest column ID ever used. It reveals dropped columns, whose values may
+    still be in the rows. Counter fields such as `auto_inc_id` hold the next value to allocate.
     """
 
     id: int
@@ -265,7 +265,9 @@ class Table(Struct, frozen=True):
 
     @property
     def columns(self) -> list[Column]:
-        """The public columns in table order, including hidden columns."""
+        """The table's columns in order, including hidden ones but not those
+        being added or dropped.
+        """
         complete = (each for each in self.cols or () if each.state == PUBLIC)
         return sorted(complete, key=lambda each: each.offset)
 

@@ -10,10 +10,10 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 
 
 class TableNames(Struct, frozen=True):
-    """Table and index names by ID.
+    """A lookup of table, partition and index names by their IDs.
 
-    `tables` maps a physical ID to `db.table` or `db.table/partition`. `indexes` maps a physical ID
-    and an index ID to the index name.
+    `tables` maps a table or partition ID to `db.table` or `db.table/partition`. `indexes` maps such
+    an ID and an index ID to the index name.
     """
 
     tables: dict[int, str] = field(default_factory=dict)

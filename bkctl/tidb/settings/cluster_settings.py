@@ -42,14 +42,17 @@ class PolicyUse(Struct, frozen=True):
 
 
 class Statements(Struct, frozen=True):
-    """The SQL statements that put a setting of the named table or partition into force again."""
+    """The SQL statements that reapply a setting of a table or partition after a restore."""
 
     name: str
     sql: tuple[str, ...]
 
 
 class TtlTable(Struct, frozen=True):
-    """A table with TTL_ENABLE='ON'; `meta_key` is the raw user key of its TableInfo."""
+    """A table whose expired rows TiDB deletes automatically (TTL_ENABLE='ON').
+
+    `meta_key` is the raw user key under which the table's definition is stored.
+    """
 
     name: str
     meta_key: bytes
@@ -131,9 +134,10 @@ def read_cluster_settings(records: Records) -> ClusterSettings:
 
 
 def disable_ttl(table_info: bytes) -> bytes:
-    """Return a stored TableInfo with TTL_ENABLE='OFF'; raises CorruptionError for an invalid one.
+    """Return a table's stored JSON definition with TTL_ENABLE set to 'OFF'.
 
-    All other values keep their bytes and their order, because TiDB searches this JSON as text.
+    All other fields keep their bytes and their order, because TiDB searches this JSON as text.
+    Raise CorruptionError if the definition is invalid.
     """
     try:
         members = msgspec.json.decode(table_info, type=dict[str, Raw])
@@ -185,7 +189,10 @@ def _unknown_options(document: Mapping[str, object], known: Struct) -> Iterator[
 
 
 def _read_auto_increment_counters(schemas: SchemaReader) -> dict[int, dict[int, int]]:
-    """Return the unsigned counters of AUTO_ID_CACHE=1 tables, by table ID and database ID."""
+    """Return the AUTO_INCREMENT counters that TiDB stores for tables with AUTO_ID_CACHE=1.
+
+    The values are unsigned, and are keyed by table ID and database ID.
+    """
     counters: dict[int, dict[int, int]] = {}
     for database in schemas.databases:
         key = b"DB:%d" % database.id

@@ -32,11 +32,16 @@ _CONSTRAINT = re.compile(r"([+-])([^=]+)=([^=]+)")
 
 
 class UnsupportedPolicyError(ValueError):
-    """bkctl cannot derive the rules of a policy with certainty; the message gives the reason."""
+    """An error raised when bkctl cannot reliably convert a placement policy to
+    PD placement rules.
+    """
 
 
 class PlacementPolicy(Struct, frozen=True):
-    """TiDB's PolicyInfo. Each field after `state` is the SQL option of the same name."""
+    """A placement policy as TiDB stores it (PolicyInfo).
+
+    The fields after `state` are the options of CREATE PLACEMENT POLICY.
+    """
 
     id: int
     name: Name
@@ -55,7 +60,9 @@ class PlacementPolicy(Struct, frozen=True):
     survival_preferences: str = ""
 
     def alter_statement(self) -> str:
-        """Return a statement that changes nothing but makes TiDB send the rules to PD again."""
+        """Return SQL that leaves the placement policy unchanged but makes TiDB resend its rules to
+        PD.
+        """
         options = [
             f"{option.upper()}={string_literal(value) if isinstance(value, str) else value}"
             for option, value in structs.asdict(self).items()
@@ -67,7 +74,10 @@ class PlacementPolicy(Struct, frozen=True):
 
 
 class LabelConstraint(Struct, frozen=True, order=True):
-    """Requires that a store's label `key` is (`in`) or is not (`notIn`) one of `values`."""
+    """A condition on a store label in a PD placement rule.
+
+    The value of the label `key` must be (`in`) or must not be (`notIn`) one of `values`.
+    """
 
     key: str
     op: str
@@ -176,10 +186,10 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
 
 
 def _constraint_rules(policy: PlacementPolicy) -> Iterator[Rule]:
-    """Yield the rules for CONSTRAINTS and the constraints of each role.
+    """Yield the PD placement rules for a policy's CONSTRAINTS and per-role constraint options.
 
-    CONSTRAINTS as a list applies to every replica. As a dictionary it defines voters, and then a
-    leader and followers are added only if they have constraints of their own.
+    If CONSTRAINTS is a list, it applies to every replica. If it is a dictionary, it defines the
+    voters. A leader and followers are then added only if they have constraints of their own.
     """
     is_dictionary = _is_dictionary(policy.constraints)
     voters = _role_rules(_VOTER, 0, policy.constraints, []) if is_dictionary else []

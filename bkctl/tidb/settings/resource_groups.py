@@ -17,7 +17,10 @@ _REQUEST_UNIT_MODE = 1
 
 
 class QueryLimit(Struct, frozen=True):
-    """The QUERY_LIMIT option. TiDB and PD number actions and watch types in the same way."""
+    """A resource group's QUERY_LIMIT option, which defines runaway queries and how to handle them.
+
+    TiDB and PD use the same numeric codes for its action and watch type.
+    """
 
     exec_elapsed_time_ms: int = 0
     processed_keys: int = 0
@@ -36,7 +39,10 @@ class Background(Struct, frozen=True):
 
 
 class ResourceGroup(Struct, frozen=True):
-    """TiDB's ResourceGroupInfo; a negative `burst_limit` means BURSTABLE."""
+    """A resource group as TiDB stores it (ResourceGroupInfo).
+
+    A negative `burst_limit` means that the group is BURSTABLE.
+    """
 
     id: int
     name: Name

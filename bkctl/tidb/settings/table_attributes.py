@@ -35,7 +35,10 @@ _ESCAPES = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
 
 
 class Attributes(Struct, frozen=True):
-    """The attributes of a table or, if `partition` (in lower case) is set, of a partition."""
+    """The attributes that `ALTER TABLE … ATTRIBUTES` set on a table or partition.
+
+    For a partition, `partition` is its name in lower case.
+    """
 
     table_id: int
     partition: str
@@ -109,7 +112,7 @@ def _apply_statement(found: dict[int, Attributes], job: _Job, table: TableHead) 
 
 
 def _follow_new_ids(found: dict[int, Attributes], job: _Job, table: TableHead) -> None:
-    """Update the attributes after a job that replaced or exchanged physical IDs of `table`."""
+    """Update the attributes in `found` after a DDL job changed a table's ID or partition IDs."""
     ids = _physical_ids(table)
     names = {physical_id: name for name, physical_id in ids.items()}
     for old_id, attributes in list(found.items()):

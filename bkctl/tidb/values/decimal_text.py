@@ -16,9 +16,9 @@ _GROUP, _GROUP_SIZE = 9, 4
 
 
 def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
-    """Format DECIMALs with `whole` digits before the point and `scale` digits after it.
+    """Format stored DECIMAL values as text, with up to `whole` integer digits and `scale` decimals.
 
-    `stored` has the bytes of one value per row, and is modified in place.
+    `stored` is a byte matrix with one value per row. It is modified in place.
     """
     is_negative = stored[:, 0] < 0x80
     stored ^= np.where(is_negative, 0xFF, 0).astype(np.uint8)[:, None]
@@ -43,7 +43,7 @@ def decimal_lines(stored: U8, whole: int, scale: int) -> ByteStrings:
 
 
 def _groups(whole: int, scale: int) -> list[int]:
-    """Return the number of digits in each stored group, from left to right."""
+    """Return the sizes of the digit groups in which TiDB stores a DECIMAL, from left to right."""
     head = [whole % _GROUP] if whole % _GROUP else []
     tail = [scale % _GROUP] if scale % _GROUP else []
     return head + [_GROUP] * (whole // _GROUP + scale // _GROUP) + tail

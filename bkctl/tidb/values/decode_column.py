@@ -48,7 +48,10 @@ _MICROSECOND = 1000
 
 
 class Moments(Struct, frozen=True):
-    """A batch of dates and times split into their fields, any of which may be zero."""
+    """A batch of date and time values, split into year, month, day and so on.
+
+    Any field may be zero, as in 0000-00-00.
+    """
 
     year: I64
     month: I64
@@ -59,7 +62,7 @@ class Moments(Struct, frozen=True):
 
     @property
     def is_real(self) -> npt.NDArray[np.bool_]:
-        """A mask of the values that are valid calendar dates."""
+        """A boolean array that marks the values that are valid calendar dates."""
         year, month, day = self.year, self.month, self.day
         is_leap = (year % 4 == 0) & ((year % 100 != 0) | (year % 400 == 0))
         longest = _MONTHS[np.minimum(month, 13)] + (is_leap & (month == 2))
@@ -106,7 +109,6 @@ def unsigned(values: ByteStrings) -> U64:
 
 
 def _shifted(values: ByteStrings) -> U64:
-    """Load each integer into the highest bytes of a 64-bit word, dropping the bytes after it."""
     if (is_long := values.lengths > 8).any():
         raise DamagedRowError(int(is_long.argmax()), "an integer value is longer than 8 bytes")
     read = gather(values.data, values.starts, 8).view("<u8").ravel()
@@ -213,7 +215,10 @@ def decimal_texts(values: ByteStrings) -> ByteStrings:
 
 
 def _of_shape(values: ByteStrings, shape: int, rows: I64) -> ByteStrings:
-    """Format DECIMALs of one precision and scale; `rows` are their row indexes, for errors."""
+    """Format DECIMAL values that share one precision and scale as text.
+
+    `rows` has their row indexes, which are used to report a corrupt value.
+    """
     precision, scale = shape & 0xFF, shape >> 8
     size = 2 + decimal_size(precision, scale) if scale <= precision else 0
     if (is_other := (values.lengths > 0) & (values.lengths != size)).any():

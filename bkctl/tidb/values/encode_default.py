@@ -37,9 +37,9 @@ _DURATION = re.compile(r"(-?)(\d{1,3}):(\d{2}):(\d{2})(?:\.(\d{1,6}))?", re.ASCI
 
 
 def stored_default(column: Column) -> StoredValue | None:
-    """Return the encoded value that a column has in rows older than the column; None means NULL.
+    """Return the encoded default of a column for the rows written before the column was added.
 
-    Raise UsageError if bkctl cannot encode the default.
+    Return None if the default is NULL. Raise UsageError if bkctl cannot encode it.
     """
     default = column.origin_default
     try:
@@ -55,11 +55,11 @@ def stored_default(column: Column) -> StoredValue | None:
 
 
 def with_read_time(table: Table, ts: int) -> Table:
-    """Return the table with CURRENT_DATE and CURRENT_TIMESTAMP for old rows fixed at the TSO `ts`.
+    """Return the table with time-dependent defaults of added columns replaced by constants.
 
-    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in all rows that are
-    older than the column. Those rows get the date in UTC at `ts`, which is what a query at that
-    time returned.
+    After ADD COLUMN ... DEFAULT (CURRENT_DATE), TiDB shows the current date in rows that were
+    written before the column existed. This function fixes CURRENT_DATE and CURRENT_TIMESTAMP for
+    these rows at the TSO `ts`, in UTC.
     """
     if not any(map(_depends_on_read_time, table.cols or ())):
         return table
@@ -75,9 +75,9 @@ def with_read_time(table: Table, ts: int) -> Table:
 
 
 def describe_read_time(table: Table, ts: int) -> Iterator[str]:
-    """Yield a note for each column in which older rows get the date or time of the TSO `ts`.
+    """Yield a note for each column that was added with a CURRENT_DATE or CURRENT_TIMESTAMP default.
 
-    These are the columns that were added with the default CURRENT_DATE or CURRENT_TIMESTAMP.
+    Rows written before the column existed get the date or time of the TSO `ts`.
     """
     for column, fixed in zip(table.columns, with_read_time(table, ts).columns, strict=True):
         if column != fixed:
@@ -141,9 +141,10 @@ def _full_year(year: int) -> int:
 
 
 def _bits(kind: FieldType, data: bytes) -> int:
-    """Return a BIT default as an integer, reading its bytes as a literal where TiDB does.
+    """Convert the stored default of a BIT column to an integer, as TiDB does.
 
-    For example, the byte 98 is "b", which TiDB takes for an empty bit literal.
+    TiDB parses bytes that look like a bit literal. For example, it reads "b" as an empty literal
+    rather than as the number 98.
     """
     if kind.length == 1 and data.lower() in _SINGLE_BITS:
         return _SINGLE_BITS[data.lower()]

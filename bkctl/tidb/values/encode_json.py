@@ -12,7 +12,10 @@ _LARGEST = 1 << 63
 
 
 def stored_json(text: str) -> bytes:
-    """Return the binary JSON for `text`, including its type code; raise ValueError if invalid."""
+    """Convert JSON text to TiDB's binary JSON format, including the leading type code.
+
+    Raise ValueError if the text is invalid.
+    """
     kind, data = _stored(json.loads(text))
     return bytes([kind]) + data
 

@@ -27,7 +27,7 @@ _EXACT = Context(prec=200, rounding=ROUND_HALF_UP)
 
 
 class StoredValue(Struct, frozen=True):
-    """One column value, encoded in each of the two row formats."""
+    """One column value, encoded both for TiDB's row format 1 and for row format 2."""
 
     format_2: bytes
     format_1: bytes

@@ -23,7 +23,7 @@ _POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
 
 
 def plain_texts(numbers: Reals) -> ByteStrings:
-    """Format FLOAT or DOUBLE values, depending on the array's dtype, without exponents."""
+    """Format an array of FLOAT or DOUBLE values as decimal text without exponents."""
     shown, others = _short_texts(numbers)
     return _replaced(shown, others, map(positional, _written(numbers[others])))
 
@@ -67,7 +67,10 @@ def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStri
 
 
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
-    """Format the numbers that have few digits; also return the indexes of the remaining numbers."""
+    """Format the floats that need only a few digits, as a fast path.
+
+    Return their texts, and the indexes of the floats that still need formatting.
+    """
     whole, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)
     places[others] = 0
@@ -78,9 +81,10 @@ def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
 
 
 def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
-    """Scale non-negative floats to integers, and return them with their numbers of decimal places.
+    """Express each non-negative float as an integer and a number of decimal places.
 
-    The number of places is -1 for a value that needs more digits than this fast path can verify.
+    For example, 1.25 can be expressed as 125 with 2 places. The number of places is -1 if a value
+    needs too many digits.
     """
     is_single = sizes.dtype == np.float32
     with np.errstate(invalid="ignore"):  # corrupt values may be NaN
@@ -130,7 +134,10 @@ def scientific(shown: str) -> tuple[str, int]:
 
 
 def _digits(shown: str) -> tuple[str, str, int]:
-    """Split a float's `repr` into sign, digits without trailing zeros, and the point's position."""
+    """Split a float's `repr` into its sign, its digits and the position of the decimal point.
+
+    Trailing zeros are removed from the digits.
+    """
     mantissa, _, exponent = shown.partition("e")
     whole, _, fraction = mantissa.lstrip("-").partition(".")
     digits = (whole + fraction).rstrip("0")

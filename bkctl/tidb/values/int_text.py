@@ -24,10 +24,11 @@ def digits(numbers: I64 | U64, width: int) -> U8:
 def number_texts(
     whole: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
 ) -> ByteStrings:
-    """Format numbers from their absolute integer parts, their signs and optional fractions.
+    """Format a batch of numbers as decimal text.
 
-    `fractions` are scaled to the largest value in `places`; each number shows its first `places`
-    fractional digits.
+    `whole` has the absolute integer parts, and `is_negative` has the signs. The optional
+    `fractions` are integers with `max(places)` digits. `places` says how many of these digits each
+    number shows.
     """
     sizes = np.ones(len(whole), np.int64)
     for power in _POWERS[: len(str(int(whole.max(initial=0)))) - 1]:
@@ -43,9 +44,9 @@ def number_texts(
 
 
 def with_signs(lines: U8, firsts: I64, ends: I64 | int, is_negative: Mask) -> ByteStrings:
-    """Extract the formatted number at `firsts:ends` from each row of the byte matrix `lines`.
+    """Extract formatted numbers from a byte matrix, and add a minus sign to the negative ones.
 
-    A minus sign is put before each number for which `is_negative` is set.
+    Each row of `lines` holds one number, between the offsets in `firsts` and `ends`.
     """
     rows = np.flatnonzero(is_negative)
     firsts[rows] -= 1

@@ -56,15 +56,17 @@ def json_text(stored: bytes) -> str:
     try:
         return _Document(stored, _FIXED).text()
     except (IndexError, struct.error, UnicodeDecodeError):
-        raise CorruptionError("a JSON document is truncated") from None
+        raise CorruptionError(
+            "a stored JSON value is corrupt: the JSON document is truncated"
+        ) from None
 
 
 def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
     """Convert TiDB's binary JSON to text that can be loaded back as the same document.
 
-    Also return the dates, times and binary values in it, whose types text cannot express. TiDB
-    displays the DOUBLE 10.0 as 10, which parses to an INTEGER, so this text has 10.0. Raise
-    CorruptionError if the document is invalid.
+    Return the text and the document's dates, times and binary values, whose types JSON text cannot
+    express. A DOUBLE such as 10.0 keeps its decimal point, so that it is not loaded as an integer.
+    Raise CorruptionError if the document is invalid.
     """
     try:
         document = _Document(stored, _FIXED_FOR_LOADING)
@@ -73,7 +75,9 @@ def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
             return text, []
         return text, list(_Document(stored, _FIXED).typed_values())
     except (IndexError, struct.error, UnicodeDecodeError):
-        raise CorruptionError("a JSON document is truncated") from None
+        raise CorruptionError(
+            "a stored JSON value is corrupt: the JSON document is truncated"
+        ) from None
 
 
 def real_text(number: float) -> str:
@@ -82,7 +86,10 @@ def real_text(number: float) -> str:
     if 1e-6 <= abs(number) < 1e21 or not number:
         return positional(shown)
     if "n" in shown:
-        raise CorruptionError(f"a JSON document contains the non-finite number {shown}")
+        raise CorruptionError(
+            "a stored JSON value is corrupt: the JSON document contains the non-finite "
+            f"number {shown}"
+        )
     mantissa, exponent = scientific(shown)
     return f"{mantissa}e{exponent:+}"
 
@@ -121,7 +128,10 @@ class _Document:
         return "".join(shown)
 
     def typed_values(self) -> Iterator[TypedValue]:
-        """Yield the dates, times and binary strings of a document that `text` has accepted."""
+        """Yield the dates, times and binary strings in the JSON document.
+
+        Call `text()` first, which validates the document.
+        """
         data = self._data
         pending = [("$", data[0], 1)]
         while pending:
@@ -188,7 +198,10 @@ class _Document:
         if kind == _OPAQUE:
             encoded = base64.b64encode(self._text(at + 1)).decode()
             return f'"base64:type{self._data[at]}:{encoded}"'
-        raise CorruptionError(f"a JSON document has a value of the unknown type {kind}")
+        raise CorruptionError(
+            "cannot decode a stored JSON value: the JSON document has a value of the unknown "
+            f"type {kind}"
+        )
 
     def _text(self, at: int) -> bytes:
         """Return the length-prefixed bytes at offset `at`."""
@@ -200,7 +213,7 @@ class _Document:
     def _take(self, at: int, size: int) -> bytes:
         self._left -= size
         if self._left < 0 or at + size > len(self._data):
-            raise CorruptionError("a JSON document is truncated")
+            raise CorruptionError("a stored JSON value is corrupt: the JSON document is truncated")
         return self._data[at : at + size]
 
 
@@ -211,7 +224,8 @@ def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
     for begin, size in _NAME.iter_unpack(places):
         if begin < first or begin - first + size > len(text):
             raise CorruptionError(
-                "a JSON document has an invalid key offset, so its keys cannot be read"
+                "a stored JSON value is corrupt: the JSON document has an invalid key offset, so "
+                "its keys cannot be read"
             )
         named.append(f', "{_escaped(text[begin - first :][:size])}": ')
     return ("{" + named[0][2:], *named[1:])
@@ -233,10 +247,10 @@ def _escape(found: re.Match[str]) -> str:
 
 
 def _moment(data: bytes, at: int) -> str:
-    """Format a DATETIME or TIMESTAMP as a JSON string.
+    """Format the DATETIME or TIMESTAMP at offset `at` of a binary JSON document as a JSON string.
 
-    Bits from the highest: year 14, month 4, day 5, hour 5, minute 6, second 6, microsecond 20, and
-    4 that are ignored.
+    The value has these bit fields, highest first: year (14 bits), month (4), day (5), hour (5),
+    minute (6), second (6), microsecond (20) and unused (4).
     """
     (stored,) = _NATURAL.unpack_from(data, at)
     micros, second, minute = stored >> 4 & 0xFFFFF, stored >> 24 & 63, stored >> 30 & 63

@@ -23,7 +23,10 @@ _REMEDY = "use a newer bkctl, or restore the entire backup into an empty cluster
 
 
 class UnsupportedTableError(UsageError):
-    """A table that bkctl cannot export or restore; the message is the cause, without the name."""
+    """An error raised for a table that bkctl cannot export or restore.
+
+    The message gives the reason, but does not name the table.
+    """
 
 
 class _Layout(Struct, frozen=True):
@@ -135,7 +138,7 @@ def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], D
 
 
 def describe_omissions(document: Document) -> Iterator[str]:
-    """Yield a note for each part of a supported table that bkctl does not recreate."""
+    """Yield a note for each feature of a table that is lost when bkctl re-creates the table."""
     for index in _find_broken_indexes(read_model(document, "")):
         yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
     if _is_set(document.get("affinity")):
@@ -160,7 +163,7 @@ def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) ->
 
 
 def _is_set(value: object) -> bool:
-    """Return whether a JSON value differs from the zero value of its Go type."""
+    """Return whether a JSON field is set, that is, not null, false, zero or empty."""
     if isinstance(value, dict):
         return any(map(_is_set, value.values()))
     return bool(value)

@@ -22,7 +22,10 @@ from bkctl.tidb.values.encode_default import stored_default
 
 
 class ColumnCells(Struct, frozen=True):
-    """A column's values in the encoding of row format 2; a value is empty where it is NULL."""
+    """The values of one column for a batch of rows, encoded as in TiDB's row format 2.
+
+    NULL values are empty.
+    """
 
     values: ByteStrings
     is_null: Mask
