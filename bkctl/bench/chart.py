@@ -27,8 +27,9 @@ class _Bar(Struct, frozen=True):
 
 
 def draw(findings: Findings) -> str:
-    """Return the SVG chart. Each bar is a median, and its line spans the slowest to the fastest
-    run.
+    """Return an SVG bar chart of the benchmark results.
+
+    Each bar shows the median of the runs. A line on the bar spans the slowest to the fastest run.
     """
     groups = list(_groups(findings))
     bars = [bar for _, group in groups for bar in group]

@@ -64,7 +64,7 @@ class ToolResult(Struct, frozen=True):
 
 
 class Contestant(Struct, frozen=True):
-    """One tool with one combination of backup type, codec and worker count.
+    """A tool to benchmark, with one combination of backup type, compression codec and worker count.
 
     `run` executes the tool once in an empty directory, and raises BkctlError if the tool fails.
     """
@@ -143,8 +143,10 @@ def _bkctl(subject: BenchmarkInput, kind: str, codec: str, jobs: int) -> Contest
 
 
 def _failure_reason(error: CommandFailedError) -> str:
-    """Return the first error in a failed backup's JSON report, or else the
-    command's own message.
+    """Return why a backup command failed.
+
+    The reason is the first error in its JSON report. If there is none, the command's error message
+    is used.
     """
     with contextlib.suppress(ValueError, LookupError, TypeError):
         first, *others = json.loads(error.stdout)["errors"]

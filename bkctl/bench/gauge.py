@@ -29,7 +29,10 @@ _RSS_UNIT = 1 if sys.platform == "darwin" else 1024
 
 
 def main() -> None:
-    """Run the command and write the result file. The exit code is 0 even if the command fails."""
+    """Run the command to be measured, and write its resource usage to the result file.
+
+    The exit code is 0 even if the command fails.
+    """
     result, *command = sys.argv[1:]
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     if sys.platform == "linux":

@@ -36,10 +36,10 @@ class SilentWatcher:
         """Do nothing: this display holds no resources."""
 
     def start_store(self, store: str, steps: int) -> None:
-        """Ignore the event."""
+        """Do nothing when the benchmark of a store starts, because no progress is shown."""
 
     def step(self, description: str) -> None:
-        """Ignore the event."""
+        """Do nothing when a benchmark step starts, because no progress is shown."""
 
     def show_notice(self, note: str) -> None:
         self._notify(note)

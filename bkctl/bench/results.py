@@ -54,11 +54,12 @@ class BenchmarkRun(Struct, frozen=True):
 
 
 class Result(Struct, frozen=True):
-    """All runs of one tool with one set of options, in the order of the rounds. Sizes are in bytes.
+    """The measurements of all benchmark runs of one tool with one set of options.
 
-    `codec` is None for a tool whose compression cannot be chosen, and `kvs` is None for a tool that
-    only copies files. `plain_bytes` is the uncompressed size of the backup's keys and values,
-    regardless of how many bytes the tool read.
+    The runs are in chronological order, and sizes are in bytes. `codec` is None for a tool whose
+    compression cannot be chosen. `kvs` is None for a tool that only copies files. `plain_bytes` is
+    the uncompressed size of the backup's keys and values, regardless of how many bytes the tool
+    read.
     """
 
     tool: str
@@ -99,7 +100,10 @@ class Result(Struct, frozen=True):
 
 
 class Ratio(Struct, frozen=True):
-    """bkctl's speed divided by another tool's speed, by reported duration and by elapsed time."""
+    """How many times faster bkctl is than another tool.
+
+    The ratio is computed both from the durations that the tools report and from the elapsed times.
+    """
 
     peer: str
     seconds: Spread | None
@@ -148,7 +152,10 @@ class Findings(Struct, frozen=True):
         return [_ratio(result, peer) for peer in self.results if _compares(result, peer)]
 
     def to_json_dict(self) -> dict[str, object]:
-        """Return the results as the JSON document that the module docstring describes."""
+        """Return the benchmark results as a dict that can be serialized to JSON.
+
+        The module docstring describes its format.
+        """
         return asdict(self) | {
             "stores": [asdict(store) for store in self.stores],
             "results": [self._result_json(each) for each in self.results],
@@ -181,7 +188,7 @@ class _Times(Struct, frozen=True):
 
 
 class _WrittenResult(Struct, frozen=True):
-    """A result as the JSON document stores it, with one list of runs for each measurement."""
+    """One benchmark result in its JSON form, with one list of values per measurement."""
 
     tool: str
     store: str
@@ -204,7 +211,8 @@ class _WrittenResult(Struct, frozen=True):
         columns = own, self.wall.runs, self.cpu.runs, self.peaks
         if len(set(map(len, columns))) > 1:
             raise ValueError(
-                "a result has different numbers of time measurements and memory measurements"
+                "a benchmark result is invalid: it has different numbers of time measurements "
+                "and memory measurements"
             )
         facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
         return Result(**facts, runs=tuple(map(BenchmarkRun, *columns)))
@@ -215,7 +223,7 @@ class _Written(Struct, frozen=True):
 
 
 def parse_findings(document: Any) -> Findings:
-    """Parse the JSON document that `to_json_dict` produces, or raise UsageError with the cause."""
+    """Parse benchmark results from their JSON form. Raise UsageError if the document is invalid."""
     try:
         results = tuple(each.result() for each in convert(document, _Written).results)
         return replace(convert(document | {"results": ()}, Findings), results=results)
@@ -248,7 +256,11 @@ def _pairs(result: Result, peer: Result) -> Iterable[tuple[BenchmarkRun, Benchma
 
 
 def _quotients(pairs: Sequence[tuple[float, float]]) -> Spread:
-    """Divide the other tool's times by bkctl's: the medians, and the extremes over the rounds."""
+    """Return how many times faster bkctl is than another tool, given pairs of their run times.
+
+    The median is the ratio of the median times. The minimum and maximum are those of the ratios of
+    the single pairs.
+    """
     of_rounds = Spread.of([theirs / ours for ours, theirs in pairs])
     ours, theirs = (statistics.median(column) for column in zip(*pairs, strict=True))
     return Spread(theirs / ours, of_rounds.min, of_rounds.max)

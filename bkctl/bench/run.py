@@ -206,8 +206,9 @@ class _Bench:
         self._watcher.show_notice(note)
 
     def _subject(self, name: str, own: OwnStore, rows: int | None) -> BenchmarkInput:
-        """Plan the backup with `bkctl ranges`, to reject an unreadable store
-        before any tool runs.
+        """Describe a store as input for the benchmark, using `bkctl ranges` to find its key ranges.
+
+        This also rejects an unreadable store before any tool runs.
         """
         if is_encrypted(own.db):
             raise UsageError(
@@ -246,7 +247,7 @@ class _Bench:
 
 
 class _Scores:
-    """The runs on one store so far. All tools that read key-value pairs must find the same data."""
+    """Collects the benchmark runs on one store, and checks that they back up the same data."""
 
     def __init__(self, subject: BenchmarkInput) -> None:
         self._subject = subject
@@ -264,8 +265,8 @@ class _Scores:
                 raise BkctlError(
                     f"{contestant} on {self._subject.name} backed up different data than earlier "
                     f"runs: {outcome.content[0]:,} key-value pairs of {outcome.content[1]:,} "
-                    f"bytes, against {first[0]:,} pairs of {first[1]:,} bytes (equal figures mean "
-                    "that the checksums differ)"
+                    f"bytes, against {first[0]:,} pairs of {first[1]:,} bytes. If these numbers "
+                    "are equal, only the checksums differ"
                 )
         self._runs.setdefault(contestant, []).append(outcome)
 
@@ -292,7 +293,10 @@ class _Scores:
 
 @contextlib.contextmanager
 def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
-    """Create the benchmark's temporary directory, and remove it afterward with signals deferred."""
+    """Create the benchmark's temporary directory, and remove it on exit.
+
+    Signals are deferred during the removal, so that they cannot interrupt it.
+    """
     try:
         path = Path(tempfile.mkdtemp(prefix=_FOLDER, dir=request.work_dir)).absolute()
     except OSError as e:

@@ -70,7 +70,7 @@ class StoreKind(Struct, frozen=True):
     region_rows: int | None = None
 
     def rows(self, rows: int) -> int:
-        """Return this store's row count when the "short values" store has `rows` rows."""
+        """Return this store's row count, scaled from the benchmark's requested row count."""
         return max(MIN_ROWS, rows // self.share)
 
     def regions(self, rows: int) -> int:
@@ -125,7 +125,10 @@ def region_map_of(path: Path) -> Path:
 
 
 class _StoreLayer:
-    """The SST files of one RocksDB level, by column family. A new file starts every 16 MiB."""
+    """Writes the SST files of one RocksDB level of a generated store.
+
+    Each column family has its own files, and a new file starts every 16 MiB.
+    """
 
     def __init__(self, folder: Path, name: str, compression: Compression) -> None:
         self._folder, self._name, self._compression = folder, name, compression
@@ -218,7 +221,10 @@ def _records(
 def _mixed_records(
     kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
 ) -> Iterator[_Records]:
-    """Yield the same tuples as `_records`, for puts whose keys and values vary in length."""
+    """Generate put records whose keys and values vary in length, in key order.
+
+    Yield tuples of RocksDB level, column family, keys, values and commit timestamps.
+    """
     row, commit_ts = _versions(kind, len(rows), rng)
     start_ts = commit_ts - np.uint64(1)
     user_keys = mixed_rows.data_keys(rows, per_table, _FIRST_TABLE, rng)
@@ -242,7 +248,10 @@ def _mixed_records(
 
 
 def _versions(kind: StoreKind, count: int, rng: np.random.Generator) -> tuple[I64, U64]:
-    """Return the row index and commit timestamp of each version, newest first within a row."""
+    """Generate the MVCC versions of `count` rows, and return their row indexes and timestamps.
+
+    The versions of each row are ordered newest first.
+    """
     counts = rng.integers(1, kind.versions, count, endpoint=True)
     row = np.repeat(np.arange(count, dtype=np.int64), counts)
     steps = (END_TS - _FIRST_TS) // _TS_GAP

@@ -77,7 +77,10 @@ def _heads(jobs: int) -> tuple[str, str]:
 
 
 def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str]:
-    """Format the throughput and the ratio to refscan. A value that was not measured is empty."""
+    """Format a result's throughput and its speed relative to the refscan tool, for a table.
+
+    A value that was not measured is an empty string.
+    """
     if result is None:
         return "", ""
     own = next((each.seconds for each in findings.ratios(result) if each.peer == _PEER), None)
@@ -86,9 +89,10 @@ def _beside_refscan(findings: Findings, result: Result | None) -> tuple[str, str
 
 
 def parts(text: str) -> tuple[str, str] | None:
-    """Split a page into the text before and after its generated table, including the markers.
+    """Return the text of a Markdown page before and after its generated benchmark table.
 
-    Returns None if a marker is missing.
+    The table is enclosed by two markers, which stay in the returned text. Return None if a marker
+    is missing.
     """
     before, begin, rest = text.partition(BEGIN + "\n")
     _, end, after = rest.partition(END)
@@ -96,7 +100,10 @@ def parts(text: str) -> tuple[str, str] | None:
 
 
 def put_into(text: str, findings: Findings) -> str:
-    """Return the page with a new table between its two markers, or unchanged if one is missing."""
+    """Replace the benchmark table in a Markdown page, and return the new page.
+
+    The page is returned unchanged if one of the two markers around the table is missing.
+    """
     found = parts(text)
     return f"{found[0]}\n{markdown(findings)}\n{found[1]}" if found else text
 

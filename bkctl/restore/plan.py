@@ -70,13 +70,17 @@ class RestoreRequest(Struct, frozen=True):
 
 
 class RestorePlan(Struct, frozen=True):
-    """The backups to restore in order, their files in that order, and any corruption found.
+    """The plan of a restore: the backups and the files to restore, in order.
 
-    `left_out` counts the files that have none of the requested keys. `damaged_newer` names corrupt
-    backups that may be newer than the selected one. `holes` are the key ranges for which the chain
-    is incomplete, and `uncovered` those that it never covered. `limited_to` is the key range that
-    the backups were limited to, if any. `is_held` means that the target is already up to date.
-    `warnings` are about other backups that were skipped in favor of this chain.
+    The plan also lists any corruption that was found. `left_out` counts the files that have none of
+    the requested keys. `is_held` means that the target is already up to date.
+
+    `holes` are the key ranges for which the backup chain is incomplete. `uncovered` are the key
+    ranges that it never covered. `limited_to` is the key range that the backups were limited to, if
+    any.
+
+    `damaged_newer` names corrupt backups that may be newer than the selected one. `warnings`
+    describe other backups that were skipped in favor of this chain.
     """
 
     chain: tuple[BackupSummary, ...]

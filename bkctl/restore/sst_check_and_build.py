@@ -37,7 +37,10 @@ PRELOAD = "bkctl.sst.check.validation"
 
 
 class SstValidator:
-    """A context manager for the workers that validate SST files; `jobs=0` skips validation."""
+    """Validates SST files in worker processes; use it as a context manager.
+
+    With `jobs=0`, validation is skipped.
+    """
 
     def __init__(self, jobs: int) -> None:
         """Start the workers immediately, because forking is safe only before threads exist."""
@@ -99,7 +102,7 @@ class SstValidator:
 
 
 class ValidatingStoreBuilder(SstValidator):
-    """The validation workers, together with the subprocess that builds the RocksDB store."""
+    """Validates fetched SST files, and builds a RocksDB store from them in a subprocess."""
 
     def __init__(self, jobs: int) -> None:
         self._builder = StoreBuilder()
@@ -144,7 +147,10 @@ def _unsound(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
 
 
 def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]]:
-    """Group the files by backup and column family; `ready` must be sorted that way."""
+    """Group the SST files by backup and column family.
+
+    `ready` must already be sorted by backup and column family.
+    """
 
     def place(file: ReadyFile) -> tuple[str, str]:
         return file.planned.shown_name.split("/", 1)[0], file.planned.family
@@ -167,8 +173,8 @@ class FetchedFile(Struct, frozen=True):
 class CheckFiles(Struct, frozen=True):
     """A worker job that validates fetched SST files before RocksDB opens them.
 
-    A matching hash only proves that a file is the one listed in backupmeta, and an attacker could
-    have forged both.
+    A matching SHA-256 is not enough, because an attacker could have forged both the file and its
+    hash in backupmeta.
     """
 
     files: tuple[FetchedFile, ...]

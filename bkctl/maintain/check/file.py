@@ -55,7 +55,10 @@ class Finding(Struct, frozen=True):
 
 
 def group_files_by_range(files: Sequence[BackupFile], is_raw: bool) -> list[tuple[BackupFile, ...]]:
-    """Group the files that must be checked together, in key order."""
+    """Group a backup's SST files by key range, and return the groups in key order.
+
+    The files of a group, such as a write CF file and its default CF file, must be checked together.
+    """
     ordered = sorted(files, key=lambda file: (file.start_key, file.end_key, file.cf, file.name))
     if is_raw:
         return [(file,) for file in ordered]
@@ -106,9 +109,10 @@ class HashingReader(RandomReader):
 
 
 class PairCheck:
-    """Verifies the SST files of one key range of a backup, such as a write and default CF pair.
+    """Verifies the SST files that cover one key range of a backup.
 
-    `run` returns the problems found. `checked_bytes` counts the stored bytes that were read.
+    These are usually a write CF file and a default CF file. `run` returns the problems found.
+    `checked_bytes` counts the stored bytes that were read.
     """
 
     def __init__(

@@ -32,12 +32,14 @@ _CHUNK = 4 << 20
 
 
 class Description(Struct, frozen=True):
-    """The result of checking a backup's metadata: the metadata itself and the problems found.
+    """A backup's metadata, together with the problems found when it was checked.
 
-    `meta` and `report` are None if they cannot be read. Backups taken by br have no report, which
-    is not an error. `stored` adds the hash and index files to `meta`. `statistics` are the table
-    statistics files that br writes. `extra_files` are in the directory without being part of the
-    backup, which is not an error either.
+    `meta` (backupmeta) and `report` (report.json) are None if they cannot be read. Backups taken by
+    br have no report, which is not an error. `stored` has `meta` together with its hash and its
+    index files.
+
+    `statistics` are the table statistics files that br writes. `extra_files` are files in the
+    directory that do not belong to the backup, which is not an error either.
     """
 
     meta: BackupMeta | None
@@ -95,7 +97,7 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> Descripti
 
 
 def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:
-    """Return an error's message without the location prefix, which the finding supplies."""
+    """Return an error's message without the backup location and file name at its start."""
     return str(error).removeprefix(f"{backup_dir.where}: ").removeprefix(f"{name}: ")
 
 

@@ -36,9 +36,10 @@ def unmatched_values(
     default_file: BackupFile | None,
     cipher: Cipher | None = None,
 ) -> Iterator[tuple[str, str]]:
-    """Yield (file name, problem) for mismatches between a range's write and default CF files.
+    """Check that the write CF file and the default CF file of a key range match each other.
 
-    Either file may be None. After `MAX_REPORTED` mismatches, yield one that says so and stop.
+    Yield (file name, problem) for each mismatch. Either file may be None. After `MAX_REPORTED`
+    mismatches, yield a final problem that says that there are more.
     """
     write_name = write_file.name if write_file else None
     default_name = default_file.name if default_file else None
@@ -127,7 +128,7 @@ class _KeyStream:
             self.head = next(self._keys, None)
 
     def may_have_lost(self, default_key: bytes) -> bool:
-        """Return whether a key that was not found may be in a corrupt block just before `head`."""
+        """Return whether a missing key may have been in a corrupt block that was just skipped."""
         return any(gap.may_hold(default_key) for gap in self._gaps)
 
 

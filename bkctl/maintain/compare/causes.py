@@ -8,9 +8,10 @@ from enum import Enum
 class DifferenceCause(str, Enum):
     """The reason why a key differs between a backup chain and the store it is compared with.
 
-    `changed_since` and the causes after it need not be a fault of the backups. `gone` and
-    `gone_uncommitted` mean that the store has no version of the key. They are provisional: the GC
-    safe point decides whether the key was deleted after the backup, or is a real difference.
+    The members from `changed_since` onward do not necessarily mean that a backup is wrong.
+
+    `gone` and `gone_uncommitted` mean that the store has no version of the key. The GC safe point
+    later decides whether such a key counts as deleted after the backup or as a real difference.
     """
 
     COLLECTED = "collected"

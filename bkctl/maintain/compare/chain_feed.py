@@ -40,9 +40,10 @@ class ChainFeed(BackupFeed):
         suffix: int,
         shows: Callable[[bytes], bool],
     ) -> None:
-        """Merge one stream of records and one stream of default CF values per backup.
+        """Merge the record streams of several backups into one sorted stream.
 
-        `shows` returns whether a record is visible to a reader, that is, not deleted or expired.
+        `records` and `long_values` (the default CF values) each have one stream per backup. `shows`
+        returns whether a record is visible to a reader, that is, not deleted or expired.
         """
         self._layers = [Feed(chunks, suffix) for chunks in records]
         self._long_layers = [Feed(chunks, TS_SIZE) for chunks in long_values]
@@ -62,7 +63,7 @@ class ChainFeed(BackupFeed):
             yield keys, values
 
     def take(self, user_key: bytes) -> Chunk:
-        """Remove the buffered records up to `user_key`, and return the visible ones."""
+        """Remove the buffered records up to `user_key`, and return those not deleted or expired."""
         keys, values = super().take(user_key)
         shown = list(map(self._shows, values))
         if all(shown):
@@ -78,7 +79,7 @@ class ChainFeed(BackupFeed):
         return None if found is None else (found[1], found[2])
 
     def forget(self, user_key: bytes) -> None:
-        """Release the chunks that end at or before `user_key`."""
+        """Free the cached records of keys up to `user_key`, which have been compared."""
         while self._read and self._read[0][0] <= user_key:
             self._read.popleft()
 

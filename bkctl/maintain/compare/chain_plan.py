@@ -34,10 +34,10 @@ _LEAST_GC_LIFE_MS = 10 * 60 * 1000
 
 
 class Chain(Struct, frozen=True):
-    """The backups of a chain, oldest first, and their combined coverage.
+    """A backup chain that is loaded for comparison with a store, and the key ranges it covers.
 
-    `is_collected` is whether the store's GC safe point is later than the end of the chain, or None
-    if that is unknown.
+    The backups are ordered oldest first. `is_collected` says whether the store's GC safe point is
+    later than the end of the chain. It is None if that is unknown.
     """
 
     backups: tuple[LoadedBackup, ...]
@@ -57,9 +57,10 @@ def read_chain(
     cipher: Cipher | None,
     safe_point: Callable[[], int | None],
 ) -> Chain:
-    """Load a chain for a comparison. `safe_point` returns the GC safe point if it is known.
+    """Load the metadata of a backup chain, in order to compare the chain with a store.
 
-    Raise CorruptionError, UsageError if `cipher` is not the chain's key, or StorageError.
+    `safe_point` returns the GC safe point if it is known. Raise UsageError if `cipher` is not the
+    chain's key. Raise CorruptionError or StorageError if a backup cannot be read.
     """
     loaded = load_chain(storage, list(chain))
     for backup in loaded.backups:
@@ -80,7 +81,7 @@ def _is_collected_past(end_ts: int, ask: Callable[[], int | None]) -> bool | Non
 
 
 class ChainPlan:
-    """Splits a chain's files of the given column families into key ranges to compare."""
+    """Divides a backup chain into key ranges to compare with a store, and finds their SST files."""
 
     def __init__(self, chain: Chain, families: Sequence[str]) -> None:
         self._chain = chain
@@ -93,9 +94,10 @@ class ChainPlan:
         self._borders = sorted(borders - {b""})
 
     def segments(self, planned: Iterable[KeyRange]) -> Iterator[ComparedRange]:
-        """Yield, in key order, the ranges to compare: the planned keys and those that have files.
+        """Yield the key ranges to compare with the store, in key order.
 
-        Keys for which the chain is incomplete are left out.
+        They cover the `planned` ranges and the ranges of all backup files. Keys for which the
+        backup chain is incomplete are left out.
         """
         of_files = (keys for of_backup in self._sorted_files for keys in of_backup.ranges())
         wanted = KeySet.of((*planned, *of_files)) & self._chain.coverage.complete_keys
@@ -132,7 +134,7 @@ class ChainPlan:
 
 
 class _SortedFiles:
-    """One backup's files of some column families, in key order."""
+    """The SST files of one backup in the selected column families, sorted by key."""
 
     def __init__(self, files: Iterable[BackupFile], families: Sequence[str]) -> None:
         known = (each if each.cf else replace(each, cf=file_column_family(each)) for each in files)

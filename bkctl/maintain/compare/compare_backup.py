@@ -96,7 +96,7 @@ def compare_segment(
 
 
 def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, bytes]:
-    """Return the inclusive lower and exclusive upper data key of a compared range."""
+    """Return the bounds `[lower, upper)` of a compared key range, encoded as RocksDB data keys."""
     bounds = EntryBounds(
         segment.start_key,
         segment.end_key,
@@ -108,7 +108,10 @@ def data_bounds(segment: ComparedRange, snapshot: SnapshotSpec) -> tuple[bytes, 
 
 
 def decode_user_key(user_key: bytes, snapshot: SnapshotSpec) -> bytes:
-    """Decode a data key without timestamp to a raw user key; return it unchanged if invalid."""
+    """Convert a RocksDB data key that has no timestamp to a raw user key.
+
+    A key that cannot be decoded is returned unchanged.
+    """
     if snapshot.has_plain_keys:
         return user_key[1:]
     try:

@@ -74,7 +74,7 @@ def compare_chain(
 
 
 def _visibility_test(snapshot: SnapshotSpec) -> Callable[[bytes], bool]:
-    """Return a function that says whether a record's value is visible in the snapshot."""
+    """Return a function that tests whether a record is live, that is, not deleted or expired."""
     if not snapshot.is_raw:
         return lambda value: value[0] == PUT
     if snapshot.api_version == API_V1:
@@ -182,10 +182,10 @@ class CauseFinder:
         return any(doubt.is_of(cause, raw_key, commit_ts) for doubt in self._chain.doubts)
 
     def _newest_change(self, user_key: bytes) -> tuple[int, bool]:
-        """Return the timestamp of the store's last put or delete of a key up to the backup's end.
+        """Find when the store last put or deleted a key, and return (timestamp, changed later).
 
-        The timestamp is 0 if there is none. The second result says whether the key also changed
-        after the backup's end.
+        The timestamp is that of the last change up to the backup's end, or 0 if there is none. The
+        second value says whether the key also changed after the backup's end.
         """
         has_newer = False
         for commit_ts, value in self._histories.of(user_key):
@@ -239,7 +239,10 @@ class Histories:
             row += 1
 
     def _seek(self, user_key: bytes) -> int:
-        """Return the row of the current batch at which the key's versions start, or would start."""
+        """Return the index in the buffered records at which a key's MVCC versions start.
+
+        If the key has none, return the index at which they would start.
+        """
         is_near = self._scan is not None and (
             self._reaches(user_key) or not self._take() or self._reaches(user_key)
         )
@@ -255,7 +258,10 @@ class Histories:
         self._take()
 
     def _take(self) -> bool:
-        """Read the next batch; at the end, return False and keep the last batch."""
+        """Buffer the next batch of records, and return False if there are no more.
+
+        In that case the last batch stays in the buffer.
+        """
         if self._scan is None or self._has_ended:
             return False
         read = self._scan.take()

@@ -42,11 +42,14 @@ _Parts = Iterator[tuple[ComparedRange, SnapshotSpec]]
 class Against(Struct, frozen=True):
     """The options of `verify --against`: which stores to compare a backup with, and how.
 
-    `source` and `others` are stores of the same cluster. With `load_regions`, all ranges that a
-    backup of the store would cover are compared. Without it, only the ranges of the backup's files
-    are compared. With `chooses`, or with several stores, each Region is compared with the replica
-    that a backup would read. `allow_minority` accepts Regions without a Raft quorum. `safe_point`
-    returns the GC safe point, if known.
+    `source` and `others` are stores of the same cluster. `safe_point` returns the GC safe point, if
+    it is known.
+
+    If `load_regions` is set, all key ranges that a backup of the store would cover are compared.
+    Otherwise only the ranges of the backup's files are compared.
+
+    If `chooses` is set or there are several stores, each Region is compared with the replica that a
+    backup would read. `allow_minority` accepts Regions without a Raft quorum.
     """
 
     source: SourceOptions
@@ -70,11 +73,11 @@ class Comparable(Struct, frozen=True):
 
 
 def open_against(against: Against, meta: BackupMeta) -> Stores:
-    """Open snapshots of the stores to compare with. Errors from `open_stores` propagate.
+    """Open a snapshot of each store that the backup is compared with.
 
-    Raise CorruptionError if a Raft log cannot be applied, except with replica selection, which only
-    skips that Region. Raise UsageError if the data has timestamps but the backup has no end
-    timestamp.
+    Raise UsageError if the data has timestamps but the backup has no end timestamp. Raise
+    CorruptionError if a Region's Raft log cannot be applied. If replicas are being selected, such a
+    Region is skipped instead. Errors from `open_stores` propagate.
     """
     if not meta.end_version and not has_plain_keys(meta.is_raw_kv, meta.api_version):
         raise UsageError(
@@ -105,10 +108,11 @@ def plan_comparison(
     description: Description,
     chain: Chain | None = None,
 ) -> Iterator[Comparable]:
-    """Yield the key ranges to compare, in key order for each column family.
+    """Yield the key ranges in which to compare a backup with the stores.
 
-    If the backup's `chain` is passed, the entire chain is compared for the keys where it is intact.
-    For all other keys, only the backup's own time range is compared.
+    The ranges of each column family are in key order. If `chain` is passed, the backup is compared
+    together with its base backups wherever the chain is intact. Elsewhere, only the changes in the
+    backup's own time range are compared.
     """
     report = description.report
     plain = has_plain_keys(meta.is_raw_kv, meta.api_version)
@@ -174,10 +178,11 @@ def _outside_chain(
 def place_segment(
     segment: ComparedRange, chosen: ClusterRegions, is_raw: bool
 ) -> Iterator[tuple[ComparedRange, int, str]]:
-    """Split a key range according to which store has the selected replica of each Region.
+    """Split a key range by the store that it must be compared with.
 
-    Yield (subrange, store index, problem) in key order, joining adjacent subranges of the same
-    store. The problem says why no store has a usable replica, and is otherwise empty.
+    Each Region is compared with the store that has its selected replica. Yield (subrange, store
+    index, problem) in key order, joining adjacent subranges of the same store. The problem is empty
+    unless no store has a usable replica.
     """
     waiting: tuple[ComparedRange, int, str] | None = None
     for (start_key, end_key), number, trouble in _split_by_region(segment, chosen, is_raw):
@@ -238,7 +243,10 @@ def _planned(
     report: Report | None,
     is_raw: bool,
 ) -> list[_Keys]:
-    """Return the raw key ranges that the backup should cover; empty without a Region map."""
+    """Return the raw key ranges that the backup should cover, according to the Region map.
+
+    The list is empty if no Region map is available.
+    """
     if against.load_regions is None:
         return []
     covered = [
@@ -263,9 +271,9 @@ def _planned(
 
 
 def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
-    """Return the key ranges whose start timestamp differs from that of their incremental backup.
+    """Return the key ranges of an incremental backup that have their own start timestamp.
 
-    An example is a range that was backed up in full because the base backup did not cover it.
+    For example, a range is backed up in full if the base backup did not cover it.
     """
     if report is None or not report.start_ts:
         return []
@@ -277,7 +285,10 @@ def _ranges_with_own_start_ts(report: Report | None) -> list[_Keys]:
 
 
 def _start_of(segment: ComparedRange, start_ts: int, covered: Sequence[CoveredKeys]) -> int:
-    """Return the start timestamp of a backup's data in a key range, or 0 if it has full data."""
+    """Return the timestamp after which a backup has the changes of a key range.
+
+    Return 0 if the range was backed up in full.
+    """
     if segment.files:
         own = segment.files[0].start_version
         # Differences from the base may have any timestamp; without the base, use the time range.

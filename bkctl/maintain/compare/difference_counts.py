@@ -27,7 +27,7 @@ class KeyDifference(Struct, frozen=True):
 
 
 class Count(Struct, frozen=True):
-    """The number of keys that differ for one cause, and the first few of them."""
+    """The number of keys that differ between backup and store for one cause, with examples."""
 
     total: int
     first: tuple[KeyDifference, ...]
@@ -37,7 +37,7 @@ Counts = dict[DifferenceCause, Count]
 
 
 class DifferenceCounter:
-    """Counts differences by their causes."""
+    """Counts the keys that differ between a backup chain and a store, separately for each cause."""
 
     def __init__(self) -> None:
         self._found: dict[DifferenceCause, tuple[int, list[KeyDifference]]] = {}
@@ -51,7 +51,7 @@ class DifferenceCounter:
         self._found[cause] = total + 1, first
 
     def counts(self) -> Counts:
-        """Return the total and the first differences for each cause."""
+        """Return the number of differing keys and the first few of them, for each cause."""
         return {cause: Count(total, tuple(first)) for cause, (total, first) in self._found.items()}
 
 
@@ -114,11 +114,13 @@ def add_up(alone: Iterable[Count]) -> Differences:
 def add_up_chain(
     alone: Differences, counted: Sequence[Counts], is_collected: bool | None
 ) -> Differences:
-    """Combine the per-range results of comparing a backup chain with a store.
+    """Combine the results of comparing each key range of a backup chain with a store.
 
     `counted` has the differences of each range by cause. `alone` has the differences in ranges that
-    were compared without the base backups. `is_collected` says whether the GC safe point is after
-    the backup's end. If it is None, this is inferred from keys that only have a newer version.
+    were compared without the base backups.
+
+    `is_collected` says whether the GC safe point is after the backup's end. If it is None, the
+    answer is inferred from keys whose only versions in the store are newer than the backup.
     """
     if is_collected is None:
         is_collected = any(DifferenceCause.CHANGED_SINCE in counts for counts in counted)

@@ -20,7 +20,7 @@ _Same = Callable[[bytes, bytes], bool]
 
 
 def is_equal(ours: Chunk, theirs: Chunk) -> bool:
-    """Return whether two chunks hold the same records."""
+    """Return whether two batches of records have the same keys and values."""
     # One side may have lists, the other tuples.
     return all(list(one) == list(other) for one, other in zip(ours, theirs, strict=True))
 

@@ -79,7 +79,10 @@ class Feed:
 
 
 class BackupFeed(Feed):
-    """A backup's records in a key range: RawKV data, or write records and default CF values."""
+    """A sorted stream of a backup's records in one key range.
+
+    The records are either RawKV data, or write CF records together with their default CF values.
+    """
 
     def __init__(
         self, records: Iterator[Chunk], suffix: int, long_values: Iterable[Chunk] = ()
@@ -95,11 +98,14 @@ class BackupFeed(Feed):
         return self._long_values.take_all(user_key)
 
     def forget(self, user_key: bytes) -> None:
-        """Release state for the keys up to `user_key`, which have been compared."""
+        """Free anything that is cached for the keys up to `user_key`, which have been compared."""
 
 
 class StoreFeed(Feed):
-    """A store snapshot's write records, with their default CF values read on demand."""
+    """A sorted stream of the write CF records in a store snapshot.
+
+    Their default CF values are read on demand.
+    """
 
     def __init__(
         self, database: Database, lower: bytes, upper: bytes, snapshot: SnapshotSpec
@@ -178,9 +184,10 @@ def file_chunks(
 
 
 def common_bound(feeds: Iterable[Feed]) -> bytes | None:
-    """Return the user key up to which several sorted record streams can be compared now.
+    """Return the highest user key that all of the sorted record streams have buffered up to.
 
-    This is the smallest of their last buffered keys. Return None if all streams have ended.
+    The streams can be compared up to this key without reading more. Return None if all streams have
+    ended.
     """
     reached = [feed.last_user_key() for feed in feeds if feed.fill()]
     return min(reached, default=None)

@@ -25,9 +25,11 @@ class Layer(Struct, frozen=True):
 
 
 class UncertainCommits(Struct, frozen=True):
-    """Keys for which a backup may have missing or extra commits in `(start_ts, end_ts]`.
+    """A key range in which a backup may be missing commits, or may have extra ones.
 
-    `cause` is `MINORITY` for missing commits, and `UNCOMMITTED` for extra ones.
+    This concerns commits in the time range `(start_ts, end_ts]`. `cause` is `MINORITY` if commits
+    may be missing because the Region had no Raft quorum. It is `UNCOMMITTED` if there may be extra
+    commits from uncommitted Raft log entries.
     """
 
     cause: DifferenceCause
@@ -45,11 +47,14 @@ class UncertainCommits(Struct, frozen=True):
 
 
 class ChainPart(Struct, frozen=True):
-    """A backup chain's files for a key range, and the facts needed to explain differences.
+    """The files of a backup chain that cover one key range, for comparison with a store.
 
-    `layers` are the relevant backups, oldest first. The `newest` backup has the commits after
-    `since`. `may_be_collected` says whether the GC safe point may be after the chain's end.
-    `seen_at` is when the store was read, in Unix seconds.
+    `layers` has the files of each relevant backup, oldest first. The other fields help to explain
+    why a key differs.
+
+    The `newest` backup has the commits after the timestamp `since`. `may_be_collected` says whether
+    the GC safe point may be after the chain's end. `seen_at` is when the store was read, in Unix
+    seconds.
     """
 
     layers: tuple[Layer, ...]
@@ -101,9 +106,10 @@ class SnapshotSpec(Struct, frozen=True):
 def split_into_segments(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
-    """Split the planned ranges and the files' ranges at all their boundaries, in key order.
+    """Split the key space at the boundaries of the `planned` ranges and of the backup files.
 
-    Keys are raw user keys. Each resulting range has at most one file per column family.
+    The resulting ranges of raw user keys are in key order. Each has at most one file per column
+    family.
     """
     covered = (file.keys for file in files if file.cf in families)
     spans = [*planned, *((keys.start_key, keys.end_key) for keys in covered)]

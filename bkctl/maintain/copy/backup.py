@@ -55,8 +55,9 @@ class CopyContext(Struct, frozen=True):
 
 
 class BackupCopy:
-    """Copies one backup from the source directory `own` to `theirs` in the storage `target`.
+    """Copies one backup to another repository.
 
+    `own` is the backup's source directory, and `theirs` is its directory in the storage `target`.
     `kept` counts the files that an earlier run had already copied.
     """
 
@@ -71,10 +72,13 @@ class BackupCopy:
         self.kept = 0
 
     def run(self, check: Callable[[], None]) -> tuple[Finding, ...]:
-        """Copy and finalize the backup; if problems are found, return them without finalizing.
+        """Copy the backup's files and finalize the copy. Return the problems found in the backup.
 
-        `check` is called just before finalizing and raises if the run may not continue. Raise
-        UsageError if the target directory belongs to another run, StorageError or CancelledError.
+        The copy is not finalized if there are any problems. `check` is called just before
+        finalizing, and raises if the run may not continue.
+
+        Raise UsageError if the target directory belongs to another run. StorageError and
+        CancelledError propagate.
         """
         description = check_metadata(self._source_dir, schemas=True)
         stored = description.stored
@@ -111,9 +115,9 @@ class BackupCopy:
             self._target_dir.claim(json.dumps(info).encode())
         elif _copied(found) != sha256.hex() and not (found == claim and _identifies_run(claim)):
             raise UsageError(
-                f"{self._target_dir.where} is unfinished, and is not a copy of the source backup; "
-                f"remove it with bkctl delete {self._target_dir.name}, or copy to another "
-                "repository"
+                f"cannot copy the backup: {self._target_dir.where} is unfinished, and is not a "
+                f"copy of the source backup; remove it with bkctl delete {self._target_dir.name}, "
+                "or copy to another repository"
             )
 
     def _copy_if_needed(self, numbered: tuple[int, WantedFile]) -> None:
@@ -150,7 +154,10 @@ class BackupCopy:
         return digest.digest() == file.sha256
 
     def copy_file(self, file: WantedFile, path: Path) -> str:
-        """Copy and verify a file via the temporary `path`; return the problem, or "" on success."""
+        """Copy one backup file to the target and verify it, using `path` as a temporary file.
+
+        Return a description of what is wrong with the file, or an empty string on success.
+        """
         try:
             with self._source_dir.open_file(file.name) as reader:
                 digest, size = hashlib.sha256(), reader.size
@@ -187,7 +194,7 @@ class BackupCopy:
 
 
 def _relevant(description: Description) -> Iterator[Finding]:
-    """Yield the verification problems that concern files that will be copied with the backup."""
+    """Yield the problems in a backup's metadata check that affect files to be copied."""
     meta, stored = description.meta, description.stored
     if meta is None or stored is None:
         yield from description.findings
@@ -219,7 +226,10 @@ def _copied(claim: bytes) -> object:
 
 
 def _identifies_run(claim: bytes | None) -> TypeGuard[bytes]:
-    """Return whether backup.lock identifies a run; br writes the same text for all backups."""
+    """Return whether the contents of a backup.lock file are unique to the run that wrote it.
+
+    Those written by br are not, because br writes the same text for all backups.
+    """
     return claim is not None and parse_claim(claim) != Claim()
 
 

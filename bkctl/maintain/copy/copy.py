@@ -61,7 +61,10 @@ class Copied(Struct, frozen=True):
 
     @property
     def is_there(self) -> bool:
-        """Whether the target has the backup, or would have it if this were not a dry run."""
+        """Whether the target repository has the backup after the copy.
+
+        In a dry run, a backup that would be copied counts too.
+        """
         return self.state not in (CopyState.DAMAGED, CopyState.LEFT_OUT)
 
 
@@ -124,7 +127,7 @@ def copy(
 
 
 class _Copier:
-    """Copies the backups of a plan one after the other."""
+    """Copies the backups of a copy plan to the target repository, one after the other."""
 
     def __init__(
         self, request: CopyRequest, source: Storage, target: Storage, lock: RepositoryLock

@@ -22,11 +22,14 @@ _CHUNK = 1 << 20
 
 
 class CopyRequest(Struct, frozen=True):
-    """The settings of a copy of the backups `names` (default: all) and their backup chains.
+    """The options of `bkctl copy`, which copies backups from one repository to another.
 
-    `store_id` limits "all" and `latest` to one store. `rate_limit` is in bytes per second read from
-    `source`. `wait_lock` is the seconds to wait for the target's repository lock. Temporary files
-    are created in `work_dir`, or next to their destination.
+    The backups in `names` are copied together with their base backups. By default, all backups are
+    copied. `store_id` limits that default, and the name `latest`, to the backups of one store.
+
+    `rate_limit` is in bytes per second read from `source`. `wait_lock` is the number of seconds to
+    wait for the target's repository lock. Temporary files are created in `work_dir`, or next to
+    their destination.
     """
 
     source: StorageSpec

@@ -74,7 +74,7 @@ class PlannedFile(Struct, frozen=True):
 def plan_parts(
     backup_dir: BackupDir, file: BackupFile, wanted: KeySet, number: int, *, is_raw: bool
 ) -> list[PlannedFile]:
-    """Return the key ranges to fetch from a backup file: those that overlap the `wanted` keys.
+    """Return a PlannedFile for each key range in which a backup file overlaps the `wanted` keys.
 
     The results are numbered consecutively, starting at `number`.
     """
@@ -100,7 +100,7 @@ def plan_parts(
 
 
 class FetchMethod(str, Enum):
-    """The method by which a file was fetched."""
+    """How a backup file was obtained, for example by download or by hard link."""
 
     LINKED = "linked"
     KEPT = "kept"
@@ -214,7 +214,7 @@ class FileFetcher:
         return FetchMethod.FETCHED
 
     def _take_kept(self, local_files: LocalFileCache, file: BackupFile, path: Path) -> bool:
-        """Link a local file from an earlier restore if it matches; return whether one did."""
+        """Try to reuse a backup file from an earlier restore, and return True on success."""
         if local_files.take(file.sha256, path):
             if self._hash_file(path, self._decrypting(file)) == file.sha256:
                 return True
@@ -272,10 +272,10 @@ class FileFetcher:
         stored: Callable[[bytes], bytes],
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> bytes:
-        """Return the SHA-256 that a local file has in the form in which the backup stores it.
+        """Return the SHA-256 of a local file, for comparison with the hash in backupmeta.
 
-        `stored` converts the file's bytes to that form, by encrypting them if the backup is
-        encrypted.
+        That hash is of the bytes as the backup stores them. `stored` converts the local bytes to
+        that form, by encrypting them if the backup is encrypted.
         """
         digest = hashlib.sha256()
         with path.open("rb", buffering=0) as file:
@@ -296,7 +296,7 @@ class FileFetcher:
         try:
             return self._cipher.at(file.cipher_iv, 0).update
         except ValueError as e:
-            raise CorruptionError(f"cannot be decrypted: backupmeta records {e}") from None
+            raise CorruptionError(f"the file cannot be decrypted: backupmeta records {e}") from None
 
     def _copy(self, reader: RandomReader, path: Path, file: BackupFile) -> bytes:
         """Download a backup file to `path`, resuming after any bytes that are already there.

@@ -74,7 +74,7 @@ class LocalFileCache:
         return True
 
     def older(self, sha256: bytes) -> Path | None:
-        """Return the file with this SHA-256 that the restore's target already has, or None."""
+        """Return the file with this SHA-256 in the directory being updated, or None."""
         return self._older.get(sha256)
 
     def forget(self, sha256: bytes) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class FetchProgress(Struct, frozen=True):
-    """The progress of reading a backup: the files and stored bytes done, and the total of each."""
+    """The progress of reading a backup: how many of its files and stored bytes have been read."""
 
     files: int
     total_files: int

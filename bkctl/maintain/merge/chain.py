@@ -49,11 +49,14 @@ class MergeChain(Struct, frozen=True):
     """A backup chain that has been loaded and planned for merging into one full backup.
 
     `backups` are ordered oldest first. `ranges` are the key ranges to merge, and are empty if
-    `findings` reports corruption. `complete_keys` are the keys that the chain can restore, and
-    `through` has their recovery points. `holes` describe the keys that it cannot restore.
-    `lineages` are the store states recorded by the last backup. `gaps` and `skipped` were left out
-    by one backup and not covered by a later one. `has_schemas` means that the chain contains all of
-    TiDB's meta keys.
+    `findings` reports corruption.
+
+    `complete_keys` are the keys that the chain can restore. `through` has the timestamps up to
+    which these keys have no missing writes. `holes` describe the keys that the chain cannot
+    restore. `gaps` and `skipped` were left out by one backup and not covered by a later one.
+
+    `lineages` are the store states recorded by the last backup. `has_schemas` means that the chain
+    contains all of TiDB's meta keys.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -73,7 +76,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def is_raw(self) -> bool:
-        """Whether the chain contains RawKV data, which is then of the column family `family`."""
+        """Whether the backup chain contains RawKV data rather than transactional data."""
         return bool(self.family)
 
     @property
@@ -88,7 +91,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def last(self) -> BackupSummary:
-        """The newest backup, whose end timestamp the merged backup gets."""
+        """The newest backup of the chain. The merged backup gets the same end timestamp."""
         return self.backups[-1]
 
     @property
@@ -111,10 +114,11 @@ def read_chain(
     store_id: int | None = None,
     allow_gaps: bool = False,
 ) -> MergeChain:
-    """Load and plan the chain that ends with the backup `name`; the default is `latest`.
+    """Load the backup chain that ends with the backup `name`, and plan how to merge it.
 
-    `store_id` limits `latest` to one store. `cipher` decrypts encrypted files. `allow_gaps` merges
-    the complete key ranges of a chain that has gaps. A single full backup is a chain of one.
+    The default name is `latest`, and `store_id` limits it to one store. `cipher` decrypts encrypted
+    files. If the chain has gaps, `allow_gaps` permits merging its complete key ranges.
+
     Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
     StorageError if the storage fails.
     """

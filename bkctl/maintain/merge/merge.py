@@ -120,12 +120,15 @@ def merge(
     notify: Callable[[str], None] = lambda message: None,
     pool: WorkerPool | None = None,
 ) -> MergeResult:
-    """Merge a backup chain with the workers of `pool`, and finalize it if every range succeeds.
+    """Merge a backup chain into one full backup, using the worker processes of `pool`.
 
-    The repository lock is held throughout, and `notify` receives messages about it. A chain with
-    only one backup, or with corrupt metadata, is not merged. Otherwise the report has the outcome,
-    in which a corrupt file fails its ranges. Raise UsageError before any work starts,
-    RepositoryLockedError if another run is writing, and StorageError if the repository fails.
+    The new backup is finalized only if every key range succeeds. A corrupt file fails the ranges
+    that need it, and the result's report lists them. A chain with only one backup, or with corrupt
+    metadata, is not merged.
+
+    The repository lock is held throughout, and `notify` receives messages about it. Raise
+    UsageError before any work starts, RepositoryLockedError if another run is writing, and
+    StorageError if the repository fails.
     """
     if pool is None:
         with merge_workers(request.jobs) as own_pool:
@@ -193,7 +196,10 @@ def _keep_original_splitting(chain: MergeChain, backup_dir: BackupDir) -> MergeC
 def _claim_or_resume(
     request: MergeRequest, storage: Storage, backup_dir: BackupDir, chain: MergeChain
 ) -> list[FinishedRange]:
-    """Reserve the name or resume an unfinished merge; return the ranges already finished."""
+    """Reserve the name of the merged backup, or resume an unfinished merge of that name.
+
+    Return the key ranges that are already finished.
+    """
     settings = _settings(request, chain)
     if not request.resume and not _is_abandoned(backup_dir, settings):
         backup_dir.claim(claim_info("merge", settings))
@@ -203,7 +209,7 @@ def _claim_or_resume(
 
 
 def _is_abandoned(backup_dir: BackupDir, settings: dict[str, object]) -> bool:
-    """Return whether a dead process on this machine left the same merge unfinished."""
+    """Return whether this merge was left unfinished by a process on this machine that has died."""
     claim = backup_dir.read_claim()
     if claim is None or parse_holder(claim).life() is not Life.GONE:
         return False
@@ -246,10 +252,10 @@ def _chain_hash(chain: MergeChain) -> str:
 def _work_directories(
     request: MergeRequest, storage: Storage, name: str
 ) -> Iterator[tuple[Path, Path]]:
-    """Yield the directories for output files and for temporary stores, and remove them after.
+    """Create a merge's directories for output files and temporary stores, and remove them on exit.
 
-    In a local repository both are inside it, so that the chain's files can be hard-linked.
-    Temporary stores of encrypted backups hold plaintext, and are therefore kept outside it. A
+    If the repository is local, both are inside it, so that backup files can be hard-linked.
+    Temporary stores of encrypted backups are kept outside it, because they hold plaintext. A
     directory that a killed run left outside the repository is removed first.
     """
     staging = storage.staging_dir(name)

@@ -61,10 +61,10 @@ class MergeRange(BackupRange, frozen=True, gc=False):
 def plan_ranges(
     files: Sequence[LayeredFile], range_size: int = RANGE_SIZE, *, is_raw: bool = False
 ) -> list[MergeRange]:
-    """Return the key ranges to merge, in key order, of up to about `range_size` stored bytes.
+    """Divide a backup chain's files into key ranges to merge, and return them in key order.
 
-    `is_raw` means that keys are stored unencoded. The result depends only on the arguments, so a
-    resumed merge gets the same ranges.
+    Each range has up to about `range_size` stored bytes. `is_raw` means that keys are stored
+    unencoded. The result depends only on the arguments, so a resumed merge gets the same ranges.
     """
     ranges = []
     for group in _overlapping(sorted(files, key=lambda file: file.start_key)):
@@ -75,7 +75,7 @@ def plan_ranges(
 
 
 def _overlapping(ordered: Sequence[LayeredFile]) -> Iterator[list[LayeredFile]]:
-    """Yield groups of files that overlap, directly or through other files."""
+    """Yield groups of files whose key ranges overlap, directly or through other files."""
     group: list[LayeredFile] = []
     furthest: LayeredFile | None = None
     for file in ordered:
@@ -132,7 +132,10 @@ def _split(
 def _make_range(
     start_key: bytes, end_key: bytes, inside: Sequence[LayeredFile], *, is_raw: bool
 ) -> MergeRange:
-    """Build a MergeRange, labelled with the Region of the newest file at its start key."""
+    """Build the MergeRange for `[start_key, end_key)` from the files that overlap it.
+
+    It is labelled with the Region of the newest file that covers `start_key`.
+    """
     files = tuple(sorted(inside, key=lambda file: file.planned.number))
     at_start = (file for file in files if file.start_key <= start_key)
     origin = parse_origin(max(at_start, key=lambda file: file.layer).planned.file.name)
@@ -147,7 +150,7 @@ def _make_range(
 
 
 def portion_size(total: int, jobs: int) -> int:
-    """Return a batch size in stored bytes that keeps all `jobs` workers busy."""
+    """Return how many stored bytes each merge job should get, so that all workers stay busy."""
     return max(_LEAST_PORTION, min(PORTION_SIZE, total // (jobs * _PORTIONS_PER_JOB)))
 
 
@@ -159,7 +162,7 @@ class Portions:
         self._next = 0
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """Return the next batch of at most `limit` ranges."""
+        """Return the next batch of key ranges to merge, with at most `limit` ranges."""
         portion: list[BackupRange] = []
         counted: set[int] = set()
         size = 0

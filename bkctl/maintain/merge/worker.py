@@ -42,18 +42,18 @@ FETCHES = 4
 class MergeTask(BackupTask, frozen=True):
     """The settings of a merge, as passed to its worker processes.
 
-    Workers build temporary stores in the directory `views[0].db_dir`. `layered` is the temporary
-    store that is being backed up. `local_root` is the repository's directory if the storage is
-    local.
+    A worker merges files by loading them into a temporary RocksDB store and backing that store up.
+    `layered` is the current temporary store, and such stores are built in `views[0].db_dir`.
+    `local_root` is the repository's directory if the storage is local.
     """
 
     local_root: Path | None = None
     layered: LayeredStore | None = None
 
     def note_current_store(self, view: int) -> None:
-        """Do nothing, because a merge worker has no source store to name in its heartbeat.
+        """Do nothing, because a merge reads backup files rather than a TiKV store.
 
-        It names the backup files instead, when it builds its temporary store.
+        The worker reports the names of those files when it builds its temporary store.
         """
 
     def open_view(self, view: int) -> Database:
@@ -127,7 +127,10 @@ def _portion_store(
 def _fetch(
     task: MergeTask, files: list[LayeredFile], folder: Path, cancelled: Callable[[], bool]
 ) -> list[Path | None]:
-    """Fetch the files and return their local paths; None for a file without wanted keys."""
+    """Fetch backup files into `folder`, and return their local paths.
+
+    The path is None for a file that has none of the keys being merged.
+    """
     staging = folder / "files"
     staging.mkdir()
     fetcher = FileFetcher(

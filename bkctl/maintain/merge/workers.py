@@ -10,7 +10,7 @@ from bkctl.process.pool import WorkerPool, started_pool
 
 
 def run_merge_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run a merge's RangeJob; the merge code is imported only in worker processes."""
+    """Run one merge job in a worker process, importing the merge code only there."""
     from bkctl.maintain.merge.worker import run_portion
 
     run_portion(job, emit, cancelled)

@@ -86,7 +86,7 @@ class VerifyRun:
 
 
 def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
-    """Convert a job to the BackupRange shown in progress output, with its keys and Region."""
+    """Describe a verification job as a BackupRange, so that progress output can show its keys."""
     files = _files(job)
     if isinstance(job, CheckJob):
         start_key, end_key = files[0].keys.start_key, files[0].keys.end_key

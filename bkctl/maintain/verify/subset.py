@@ -27,8 +27,9 @@ Pair = tuple[BackupFile, ...]
 class Subset(Struct, frozen=True):
     """A fraction of a backup's files that one verify run reads.
 
-    Each file is assigned one of `ring` positions on a circle. The subset has the `width` positions
-    from `start` on. `text` describes the subset in output.
+    Each file is assigned a number from 0 to `ring - 1`. The subset has the files of `width`
+    consecutive numbers, starting at `start` and wrapping around to 0. `text` describes the subset
+    in output.
     """
 
     start: int
@@ -56,9 +57,10 @@ class Subset(Struct, frozen=True):
 
 
 def parse_subset(text: str, now: float) -> Subset:
-    """Parse a subset: `2/7` is the second of seven, and `5%` is the next 5% each day (UTC).
+    """Parse the option value that selects which of a backup's files to verify.
 
-    `now` is in Unix seconds. Raise UsageError if `text` is invalid.
+    `2/7` selects the second of seven subsets. `5%` selects a different 5% each day (UTC), based on
+    `now` in Unix seconds. Raise UsageError if `text` is invalid.
     """
     if match := re.fullmatch(r"([0-9]{1,5})/([0-9]{1,5})", text, re.ASCII):
         part, parts = int(match[1]), int(match[2])

@@ -151,11 +151,11 @@ class Verifier:
         allow_gaps: bool = False,
         subset: Subset | None = None,
     ) -> None:
-        """Open the repository. Raise as `open_storage` does.
+        """Open the repository whose backups are to be verified.
 
-        `cipher` decrypts files, which only the deep level needs. With `allow_gaps`, gaps in a
+        `cipher` decrypts files, which only deep verification needs. With `allow_gaps`, gaps in a
         backup chain are reported but do not count as corruption. With `subset`, only that subset of
-        each backup's files is read.
+        each backup's files is read. Errors from `open_storage` propagate.
         """
         self._cipher = cipher
         self._allow_gaps, self._subset = allow_gaps, subset
@@ -306,10 +306,13 @@ class Verifier:
         )
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
-        """Check a backup's chain; return findings about base backups, gaps, and uncovered keys.
+        """Check that a backup's base backups exist and cover its keys.
 
-        A backup with explicit timestamps and no recorded base is checked on its own. So is br's
-        incremental backup if the URL is its own directory; in a repository, its base must exist.
+        Return the findings about base backups, the gaps in the chain, and the keys that it never
+        covered.
+
+        Two kinds of incremental backup need no base: one with explicit timestamps and no recorded
+        base, and one taken by br whose own directory is the storage URL.
         """
         chains = self._read_catalog().chains
         backup = chains.look_up(name)
@@ -341,7 +344,7 @@ class Verifier:
                 )
 
     def _coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
-        """Return the key coverage of a chain, reusing the cached coverage of its base backups."""
+        """Return the key ranges that a backup chain covers, reusing cached results."""
         known = sum(each.name in self._so_far for each in chain)
         so_far = self._so_far[chain[known - 1].name] if known else ChainSoFar()
         for link in load_chain(self._storage, chain[known:]).links:

@@ -22,9 +22,10 @@ from bkctl.restore.plan import RestorePlan
 
 
 class RestoreCheckpoint:
-    """The checkpoint file of a restore; a thread-safe context manager.
+    """The checkpoint file that records a restore's progress, so that the restore can be resumed.
 
-    The file is locked while it is open, so that two processes cannot run the same restore.
+    Use it as a context manager. Threads may share it. The file is locked while it is open, so that
+    two processes cannot run the same restore.
     """
 
     def __init__(self, cluster_id: int, plan: RestorePlan) -> None:

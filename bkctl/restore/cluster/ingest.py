@@ -23,10 +23,10 @@ from bkctl.tikv.tikv import StoreClient
 
 
 class Loader(Struct, frozen=True):
-    """Ingests SST files into a cluster; threads may share it if each loads different files.
+    """Ingests SST files into a running TiKV cluster.
 
-    `has_plain_keys` means that keys have no timestamp suffix. If a Region rejects its data, the
-    request is retried for up to `seconds`.
+    Threads may share a loader if each loads different files. `has_plain_keys` means that keys have
+    no timestamp suffix. If a Region rejects its data, the request is retried for up to `seconds`.
     """
 
     stores: StoreClient

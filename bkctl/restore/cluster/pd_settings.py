@@ -46,7 +46,7 @@ _RULE_GROUPS_PER_REQUEST = 64
 
 
 class SettingKind(str, Enum):
-    """The kinds of settings, by their names in JSON output."""
+    """The kinds of TiDB settings that a restore handles. The values appear in JSON output."""
 
     RESOURCE_GROUP = "resource_group"
     PLACEMENT_POLICY = "placement_policy"
@@ -82,7 +82,10 @@ class Setting(Struct, frozen=True):
 
 
 class SettingsReport(Struct, frozen=True):
-    """The restore outcomes of a backup's TiDB settings, and messages about unreadable metadata."""
+    """A report on how each TiDB setting in a backup was restored.
+
+    It also has messages about metadata that could not be read.
+    """
 
     settings: tuple[Setting, ...]
     problems: tuple[str, ...]
@@ -118,10 +121,10 @@ class SettingsRestore:
         self._disables_ttl = disables_ttl
 
     def restore_to_pd(self, *, dry_run: bool) -> SettingsReport:
-        """Create resource groups and placement rules, and report on all settings.
+        """Create the backup's resource groups and placement rules in PD, and return a report.
 
-        A request that PD rejects is reported as failed and does not stop the others. TTL is
-        reported as it will be when the restore is complete.
+        If PD rejects a setting, it is reported as failed and the others are still created. The
+        report also has the TTL state that tables will have when the restore is complete.
         """
         found = self._found
         problems = [*found.problems, *found.unreadable_tables]
@@ -161,9 +164,10 @@ class SettingsRestore:
             )
 
     def disable_ttl(self, layout: Layout) -> None:
-        """Turn TTL off in the restored schemas, if that was requested; raises ClusterError.
+        """Turn TTL off in the restored table schemas, if `--disable-ttl` was specified.
 
-        TiDB has not started yet and loads all schemas when it does, so no DDL job is needed.
+        No DDL job is needed, because TiDB has not started yet and loads all schemas when it does.
+        Raise ClusterError if a schema cannot be updated.
         """
         for table in self._found.ttl_tables if self._disables_ttl else ():
             try:

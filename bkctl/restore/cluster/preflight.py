@@ -54,7 +54,10 @@ class Layout(Struct, frozen=True):
 
     @property
     def modes(self) -> tuple[tuple[int, KeyRange], ...]:
-        """The key ranges that can hold this data, each with the API version for its requests."""
+        """The key ranges in which TiKV stores data of this format, as (API version, range) pairs.
+
+        Requests for keys in a range must use that range's API version.
+        """
         if self.api_version != API_V2:
             # V1TTL uses V1 requests.
             return ((API_V1, KeyRange(b"", b"")),)

@@ -74,12 +74,15 @@ Warn = Callable[[str], None]
 
 
 class ClusterRequest(Struct, frozen=True):
-    """The options of a restore into a running cluster; `what.target` is ignored.
+    """The options of a restore into a running cluster.
 
-    `pd` is the PD address, as passed to `PdClient`. `resume` continues an interrupted restore.
-    Regions are split to about `region_size` bytes, and a Region that rejects data is retried for
+    `what` selects the backup and its keys; its target directory is ignored. `pd` is the PD address.
+    `resume` continues an interrupted restore. With `disable_ttl`, TiDB's tables are restored with
+    TTL_ENABLE='OFF'.
+
+    Regions are split to about `region_size` bytes. A Region that rejects data is retried for
     `deadline` seconds. `rate_limit` is in file bytes per second, regardless of the number of
-    replicas. With `disable_ttl`, TiDB's tables are restored with TTL_ENABLE='OFF'.
+    replicas.
     """
 
     what: RestoreRequest
@@ -111,10 +114,12 @@ def loader_for(
 class ClusterResult(Struct, frozen=True):
     """The outcome of a restore into a cluster.
 
-    If there are `findings`, the backup is corrupt and the restore was aborted. `regions` counts the
-    Regions that already covered the keys, `borders` the new split keys, and `taken_up` the files
-    that an earlier run had restored. `differences` are the ranges that did not match the backup
-    when read back. `settings` is None unless TiDB's meta keys are restored.
+    If there are `findings`, the backup is corrupt and the restore was aborted. `differences` are
+    the key ranges that did not match the backup when they were read back. `settings` is None unless
+    TiDB's meta keys are restored.
+
+    `regions` is the number of Regions that already covered the keys. `borders` is the number of new
+    split keys. `taken_up` is the number of files that an earlier run had restored.
     """
 
     plan: RestorePlan
@@ -158,10 +163,11 @@ def restore_into_cluster(
 ) -> ClusterResult:
     """Restore a backup chain into the cluster at `request.pd`, and return the outcome.
 
-    Corruption, read-back differences and settings that PD rejected are reported in the result.
-    Raise UsageError before anything is changed, or ClusterError if the cluster rejects the data;
-    the data ingested so far then stays, and `resume` continues from there. `warn` receives problems
-    that only slow the restore down.
+    The result reports corrupt backup files, restored data that does not match the backup, and
+    settings that PD rejected. `warn` receives problems that only slow the restore down.
+
+    UsageError is raised only before anything is changed. ClusterError is raised if the cluster
+    rejects the data. The data ingested so far then stays, and the restore can be resumed.
     """
     started_at = time.monotonic()
     # Fork the workers before any gRPC channel or thread exists.
@@ -208,7 +214,7 @@ def restore_into_cluster(
 
 
 class _ClusterRestore:
-    """Runs the steps of one restore plan against one cluster."""
+    """Restores a backup chain into a cluster, from the first checks to the verification."""
 
     def __init__(
         self, request: ClusterRequest, plan: RestorePlan, storage: Storage, pd: PdClient, warn: Warn
@@ -380,9 +386,9 @@ class _ClusterRestore:
 
 
 def _batches(files: Iterable[PlannedFile], size: int) -> Iterator[Sequence[PlannedFile]]:
-    """Yield batches of up to `size` files, each from one backup and one column family.
+    """Group the SST files into batches of up to `size` files, in the order of ingestion.
 
-    A batch is ingested only after the previous one, which preserves the order between them.
+    All files of a batch belong to the same backup and the same column family.
     """
 
     def group(planned: PlannedFile) -> tuple[str, str]:

@@ -43,12 +43,14 @@ _BY_TIDB = (
 
 
 class TableIds(Struct, frozen=True):
-    """Describes the TiDB data in a restore plan, to detect table ID collisions.
+    """Detects whether the table IDs in a backup would collide with those of the target cluster.
 
-    `has_any` means that the plan has keys that TiDB might read, and `has_ids` that some of them
-    contain table IDs. `counted_at` lists the commit timestamps of NextGlobalID in the backups,
-    oldest first; `has_counter` means that this key is restored too. `is_foreign` means that the IDs
-    may come from a counter that is not in the backups.
+    TiDB allocates table IDs from its NextGlobalID counter. `counted_at` lists the commit timestamps
+    of that counter in the backups, oldest first. `has_counter` means that the counter is restored
+    too. `is_foreign` means that the IDs may come from a counter that is not in the backups.
+
+    `has_any` means that the restore includes keys that TiDB might read. `has_ids` means that some
+    of these keys contain table IDs.
     """
 
     has_any: bool
@@ -147,9 +149,9 @@ def read_next_global_id(reader: Reader, keyspace: bytes = b"") -> bytes | None:
 
 
 def _is_without_tidb(oldest: BackupSummary, storage: Storage) -> bool:
-    """Return whether a backup that has no NextGlobalID key must be of a cluster without TiDB.
+    """Return whether a backup without TiDB's NextGlobalID key proves that its cluster had no TiDB.
 
-    That is so only if the backup would have included the key, had it existed.
+    The missing key is proof only if the backup would have included it.
     """
     backup_dir = open_backup(storage, oldest.name)
     meta, report = backup_dir.read_meta(), backup_dir.read_report()

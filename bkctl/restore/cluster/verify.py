@@ -35,7 +35,10 @@ class Sums(Struct):
 
 
 class RangeDifference(Struct, frozen=True):
-    """A restored key range whose key count, size or checksum in the cluster is not the backup's."""
+    """A restored key range whose data in the cluster does not match the backup.
+
+    The key count, the size or the checksum differs.
+    """
 
     keys: KeyRange
     expected: Sums
@@ -102,7 +105,8 @@ class ReadBack(Struct, frozen=True):
     def _totals_from_backupmeta(self, segment: RestoredRange) -> Sums | None:
         """Return a key range's key count, size and checksum as recorded in backupmeta.
 
-        Return None if the recorded values do not describe exactly the range's visible data.
+        Return None if backupmeta has no totals for exactly the data that a client would read in
+        this range.
         """
         sums = Sums()
         backups = {each.shown_name.split("/", 1)[0] for each in segment.files}

@@ -80,7 +80,10 @@ class RestoredBackup(Struct, frozen=True):
 
 
 class RestoredContents(Struct, frozen=True):
-    """The backup chain restored into a directory, oldest first, and the restored raw key range."""
+    """Describes what a restored directory contains: a backup chain and a range of raw user keys.
+
+    The backups are ordered oldest first.
+    """
 
     backups: tuple[RestoredBackup, ...]
     start_key: Hex
@@ -110,7 +113,7 @@ class RestoredDirectory:
             pass
 
     def files(self) -> dict[bytes, Path]:
-        """Map SHA-256 to path for the SST files that were copied unchanged from a backup."""
+        """Return the paths of the SST files that were restored unchanged, by SHA-256."""
         return {
             bytes.fromhex(file.sha256): self.path / name
             for name, file in self._files.items()

@@ -41,9 +41,9 @@ from bkctl.storage.url import StorageSpec, open_storage
 class RestoreResult(Struct, frozen=True):
     """The outcome of a restore into a directory.
 
-    If there are `findings`, the backup is corrupt and the target is unchanged. `counts` has the
-    number of files obtained by each fetch method. All counts are 0 if the target was already up to
-    date.
+    If there are `findings`, the backup is corrupt and the target is unchanged. `counts` says how
+    many files were obtained in each way, such as by download or by hard link. All counts are 0 if
+    the target was already up to date.
     """
 
     plan: RestorePlan
@@ -145,9 +145,9 @@ def _fetch(
 
 
 def _hashes_by_inode(ready: Iterable[ReadyFile]) -> dict[int, bytes]:
-    """Map inode numbers to SHA-256 for the files that are ingested unchanged.
+    """Return the SHA-256 of each SST file that is ingested unchanged, keyed by inode number.
 
-    Inodes identify them because RocksDB renames the files that it ingests.
+    File names cannot serve as keys, because RocksDB renames the files that it ingests.
     """
     return {
         file.path.stat().st_ino: file.planned.file.sha256

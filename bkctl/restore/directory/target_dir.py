@@ -108,11 +108,13 @@ def planned_contents(plan: RestorePlan, request: RestoreRequest) -> RestoredCont
 
 @contextmanager
 def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
-    """Yield a private work directory next to the target, and clean it up afterwards.
+    """Yield a temporary directory next to the target, in which the restored store is built.
 
-    Parent directories created for it are removed if the restore fails. Unless the caller has closed
-    the work directory, fetched files are kept for the next restore to the same target, and `notify`
-    receives a message about them.
+    The directory is cleaned up afterwards. If the restore fails, parent directories that were
+    created for it are removed too.
+
+    Unless the caller has closed the directory, downloaded files are kept for the next restore to
+    the same target. `notify` then receives a message about them.
     """
     created_parents: list[Path] = []
     parent = target.path.parent
@@ -142,10 +144,10 @@ def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator
 
 
 def publish(db_dir: Path, target: TargetDirectory) -> None:
-    """Atomically move the finished store to the target; a replaced store ends up in `db_dir`.
+    """Atomically move the restored store from `db_dir` to the target directory.
 
-    Raise StorageError, and leave the target unchanged, if another process has created or modified
-    it during the restore.
+    If the target already holds a store, the two directories are swapped. If another process has
+    created or modified the target during the restore, leave it unchanged and raise StorageError.
     """
     path = target.path
     try:

@@ -59,9 +59,12 @@ Warn = Callable[[str], None]
 class AsNewResult(Struct, frozen=True):
     """The outcome of `restore --as-new`, or of its dry run.
 
-    `counts` classifies the keys as they were before the restore. `tables` names the affected TiDB
-    tables. All changes are visible from `commit_ts` on; it is 0 if nothing was written, and for
-    RawKV. `uncovered` are requested keys that the backup does not cover, which are left unchanged.
+    `counts` says how many keys differed from the backup before the restore. `tables` names the
+    affected TiDB tables. `uncovered` are requested keys that the backup does not cover, which are
+    left unchanged.
+
+    All changes are visible from `commit_ts` on. It is 0 if nothing was written or the data is
+    RawKV.
     """
 
     cluster_id: int
@@ -83,9 +86,10 @@ def put_back(
 ) -> AsNewResult:
     """Reset the requested keys in the cluster to their state in the backup.
 
-    With `dry_run`, only count the differences. Raise UsageError before anything is changed. After a
-    ClusterError, a restore that fits in one transaction has changed nothing; a larger one keeps its
-    progress, and running it again continues from there.
+    With `dry_run`, only count the differences. UsageError means that the request was refused.
+
+    If ClusterError is raised, a restore that fits in one transaction has changed nothing. A larger
+    restore keeps the keys written so far, and continues when it is run again.
     """
     started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
@@ -186,7 +190,6 @@ class _OverwriteRun:
         return max([self._write(part) for part in self._parts()], default=0)
 
     def _parts(self) -> Iterator[_Part]:
-        """Yield the keys to restore, grouped by the API version that their requests need."""
         layout = self._layout
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
@@ -234,7 +237,7 @@ class _OverwriteRun:
 
     @contextmanager
     def _warn_if_interrupted(self) -> Iterator[None]:
-        """Warn that the data written so far stays in the cluster if the block raises."""
+        """Warn that the keys restored so far stay in the cluster, if the `with` block fails."""
         try:
             yield
         except BaseException:
@@ -267,9 +270,9 @@ class _OverwriteRun:
         lock = part.find_live_lock()
         if lock is not None:
             raise UsageError(
-                f"key {lock.key.hex().upper()} is locked since {lock.start_ts} ({lock.why}), and "
-                "the restore is too large for one transaction. Stop writes to the restored keys, "
-                "and run the command again"
+                f"cannot restore: key {lock.key.hex().upper()} is locked since {lock.start_ts} "
+                f"({lock.why}), and the restore is too large for one transaction. Stop writes to "
+                "the restored keys, and run the command again"
             )
         ts = self._pd.tso()
         loading: deque[Future[None]] = deque()
@@ -323,7 +326,10 @@ class _Part(Struct, frozen=True):
                 yield found
 
     def write_raw(self, changes: Iterator[tuple[bytes, Answer | None]]) -> None:
-        """Write RawKV changes in batches; each key gets the remainder of its original TTL."""
+        """Write changed RawKV keys to the cluster in batches.
+
+        A key with a TTL keeps its original expiry time.
+        """
         family = self.layout.family if self.layout.has_plain_keys else ""
         batch: list[RawChange] = []
         size = 0
@@ -344,7 +350,10 @@ class _Part(Struct, frozen=True):
             deadline.wait(RetryCause.BUSY, str(lock))
 
     def find_live_lock(self, ts: int = MAX_TS) -> OpenLock | None:
-        """Resolve the locks up to `ts`, and return the first whose transaction is still running."""
+        """Return the first lock at or before `ts` whose transaction is still running, if any.
+
+        Locks of finished transactions are resolved along the way.
+        """
         resolver = LockResolver(self.stores)
         found = (resolver.resolve(keys.start_key, keys.end_key, ts) for keys in self.keys.ranges)
         return next(filter(None, found), None)

@@ -94,7 +94,10 @@ def find_overwrite_scope(
 
 
 def _is_of_tidb(chain: ChainReader) -> bool:
-    """Return whether a chain has TiDB's meta keys, or is a backup of tables that br took."""
+    """Return whether a backup chain holds TiDB data.
+
+    It does if it has TiDB's meta keys, or if br took it as a backup of tables.
+    """
     return chain.coverage.scope != ALL_KEYS or bool(SchemaReader(chain.pairs).databases)
 
 

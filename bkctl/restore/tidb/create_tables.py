@@ -60,12 +60,12 @@ class NewTables:
 
     @property
     def remaining(self) -> list[ChosenTable]:
-        """Return the tables, views and sequences that have not been left out."""
+        """Return the tables, views and sequences that have not been excluded from the restore."""
         return [each for each in self._chosen if each.new_name not in self.left_out]
 
     @property
     def with_rows(self) -> list[ChosenTable]:
-        """Return the remaining tables, without views and sequences."""
+        """Return the tables that are still being restored, without views and sequences."""
         return [each for each in self.remaining if each.has_rows]
 
     def temporary_name(self, chosen: ChosenTable) -> TableName:
@@ -207,8 +207,8 @@ class NewTables:
     def _check_table(self, name: str) -> None:
         """Run ADMIN CHECK TABLE, and raise StatementRejectedError if it fails.
 
-        TiDB's fast check builds queries that are invalid if a name contains a backquote or `*/`.
-        The ordinary check, which compares the table row by row, then decides.
+        TiDB's fast mode of this statement does not work if a name contains a backquote or `*/`.
+        Such a table is checked in the slower mode, which compares it row by row.
         """
         try:
             self._sql.rows(f"ADMIN CHECK TABLE {name}")
@@ -224,7 +224,7 @@ class NewTables:
     def finish(self, checked: Sequence[ChosenTable]) -> None:
         """Give the `checked` tables their final names, add foreign keys, and create the views.
 
-        From then on, cleaning up drops only the tables that still have temporary names.
+        After this call, `drop` removes only the tables that still have temporary names.
         """
         if checked:
             renames = ", ".join(
@@ -254,7 +254,10 @@ class NewTables:
         self._made_databases = [each for each in self._made_databases if each not in unused]
 
     def _add_foreign_keys(self, tables: Sequence[ChosenTable]) -> Iterator[tuple[ChosenTable, str]]:
-        """Add the tables' foreign keys; yield a note for each omitted or unenforced one."""
+        """Add the foreign keys of the restored tables.
+
+        Yield a note for each foreign key that is omitted or not enforced.
+        """
         keys = [(each, key) for each in tables for key in each.foreign_keys]
         if not keys:
             return

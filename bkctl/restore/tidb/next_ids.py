@@ -20,9 +20,10 @@ from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
-    """Return `table` with its next AUTO_INCREMENT value and row ID above all IDs in use.
+    """Return the table definition with its ID counters raised above every ID in the restored rows.
 
-    The highest IDs are queried from the restored table `name`.
+    The counters are the next AUTO_INCREMENT value and the next row ID. The highest IDs in use are
+    queried from the restored table `name`.
     """
     column = table.auto_increment_column
     limit = MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
@@ -60,7 +61,10 @@ def raise_counters(sql: SqlClient, name: str, wanted: Table, created: Table) -> 
 
 
 def find_low_counters(wanted: Table, found: Table) -> Iterator[str]:
-    """Yield a message for each ID counter or sequence in `found` that lags behind `wanted`."""
+    """Yield a message for each ID counter or sequence value of a restored table that is too low.
+
+    `found` is the table in the cluster, and `wanted` has the required values.
+    """
     if wanted.sequence is not None:
         last, found_last = last_value(wanted), last_value(found)
         if found_last < last if wanted.sequence.increment > 0 else found_last > last:
@@ -84,7 +88,7 @@ def _next_ids(table: Table) -> tuple[int, int]:
 
 
 def _raise_row_ids(sql: SqlClient, name: str, table: Table, next_row_id: int) -> None:
-    """Advance the row ID counter of a table that keeps it separate from AUTO_INCREMENT.
+    """Advance a table's hidden row ID counter, if it is separate from the AUTO_INCREMENT counter.
 
     This inserts a row with a high row ID and rolls it back. TiDB keeps the advanced counter.
     """

@@ -24,7 +24,10 @@ _POLL_SECONDS = 0.2
 
 
 class RewritePool:
-    """A context manager for the worker processes that rewrite tables under their new IDs."""
+    """A pool of worker processes that rewrite backed-up keys with new table and index IDs.
+
+    Use it as a context manager.
+    """
 
     def __init__(self, jobs: int) -> None:
         """Start the workers immediately, because forking is safe only before threads exist."""
@@ -45,11 +48,14 @@ class RewritePool:
         load: Callable[[Sequence[RecordFile]], None],
         done: Callable[[Slice, SliceMade], None],
     ) -> None:
-        """Rewrite all key ranges in workers, and call `load` in `threads` for each batch of files.
+        """Rewrite key ranges of tables with their new IDs, and ingest the resulting SST files.
 
-        `done` is called for each finished range. The next range is requested only when a worker is
-        free, which limits the files waiting to be ingested. Raise DamagedBackupError, StorageError,
-        WorkerDiedError or the error from `load`, after terminating the workers.
+        Worker processes write the files, and `load` is called in `threads` for each batch of them.
+        `done` is called for each finished range. A range starts only when a worker is free, which
+        limits the files waiting to be ingested.
+
+        On failure, terminate the workers and raise DamagedBackupError, StorageError,
+        WorkerDiedError or the error from `load`.
         """
         loading: deque[Future[None]] = deque()
         has_more = True

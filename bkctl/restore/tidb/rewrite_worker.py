@@ -27,9 +27,10 @@ _BEAT_EVERY = 4096
 class Slice(Struct, frozen=True):
     """A worker job that rewrites one key range of a backed-up table with the new table's IDs.
 
-    The range `[start, end)` lies within the rows or within one index, and has the IDs used in
-    `backup`. `part` is the position of those rows or that index in the result of `moved_parts`. The
-    output is committed at `ts` and written to `folder`, which no other job uses.
+    The range `[start, end)` uses the table's old IDs. It covers either rows or entries of one
+    index. `part` selects the old and new key prefix, as an index into the list from `moved_parts`.
+
+    The SST files are written to `folder`, which no other job uses. Their commit timestamp is `ts`.
     """
 
     storage: StorageSpec
@@ -68,7 +69,7 @@ class SliceFailed(Struct, frozen=True):
 
 
 class _OpenedChain:
-    """A worker's cache of the most recently opened backup chain and of its tables' ID mappings."""
+    """Caches the backup chain that a worker opened last, and the old and new IDs of its tables."""
 
     def __init__(self) -> None:
         self._storage = OpenedStorage()

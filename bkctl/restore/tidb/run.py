@@ -60,7 +60,10 @@ Warn = Callable[[str], None]
 
 
 class TablesRequest(Struct, frozen=True):
-    """The options of `restore --tidb`: the backup and cluster, the TiDB server, and new names."""
+    """The options of `restore --tidb`.
+
+    They specify the backup, the target cluster, its TiDB server, and any new table names.
+    """
 
     into: ClusterRequest
     sql: SqlServer
@@ -144,9 +147,9 @@ def restore_tables(request: TablesRequest, warn: Warn) -> TablesResult:
 
 
 class _Moving(Struct, frozen=True):
-    """The rows or one index of a backed-up table or partition, and the new table to load them into.
+    """Pairs the rows or one index of a backed-up table with the new table that receives them.
 
-    `number` is the position of `part` in the result of `moved_parts`.
+    `part` has the old and new key prefix. `number` is its index in the list from `moved_parts`.
     """
 
     chosen: ChosenTable
@@ -156,7 +159,7 @@ class _Moving(Struct, frozen=True):
 
 
 class _TableRestore:
-    """Runs the steps that restore the selected tables into one cluster."""
+    """Creates the selected tables in the target cluster, loads their data and checks them."""
 
     def __init__(
         self,
@@ -195,7 +198,7 @@ class _TableRestore:
         self._tables.check_absent()
 
     def _check_any_remains(self) -> None:
-        """Raise UsageError, which names every table, if all tables have been left out."""
+        """Raise UsageError if none of the selected tables can be restored."""
         if self._tables.left_out and not self._tables.remaining:
             reasons = self._tables.left_out.items()
             raise UsageError(
@@ -219,7 +222,10 @@ class _TableRestore:
                     )
 
     def _check_collations(self) -> None:
-        """Raise UsageError if the new collations setting, which affects key encoding, differs."""
+        """Raise UsageError unless the backup and the cluster use the same collation framework.
+
+        TiDB's new collations change how keys are encoded.
+        """
         recorded = self._meta.tables.new_collations if self._meta.tables else ""
         in_backup = recorded.lower() == "true" if recorded else new_collations(self._schemas)
         found = self._sql.rows(
@@ -312,7 +318,10 @@ class _TableRestore:
             yield each, read_model(schemas.table_info_with_counters(info), each.shown)
 
     def _find_obstacle(self, each: ChosenTable, created: Table) -> str:
-        """Return why `created` cannot take the place of the backup's table, or an empty string."""
+        """Return how a newly created table differs from its definition in the backup.
+
+        Return an empty string if it matches, so that the backup's data can be loaded into it.
+        """
         compare = differences if each.has_rows else find_low_counters
         if problems := list(compare(each.table, created)):
             return (
@@ -363,10 +372,11 @@ class _TableRestore:
     def _slices(
         self, parts: Sequence[_Moving], borders: Sequence[bytes], folder: Path
     ) -> Iterator[Slice]:
-        """Yield worker jobs of about one Region each, with a commit timestamp taken at job start.
+        """Split the tables' data into key-rewriting jobs of about one Region each, and yield them.
 
-        Fresh timestamps minimize the data that a concurrent backup of the cluster could miss: data
-        committed before its backup timestamp but not yet ingested.
+        Each job gets a fresh commit timestamp when it starts. A concurrent backup of the cluster
+        misses data that has an older timestamp but is not ingested yet, and fresh timestamps keep
+        that amount small.
         """
         what, numbers = self._request.into.what, count()
         for moving in parts:
@@ -419,7 +429,8 @@ class _TableRestore:
 def _new_borders(borders: Sequence[bytes], parts: Sequence[_Moving]) -> list[bytes]:
     """Return the keys at which to split Regions for the restored tables.
 
-    They are the start of each new table, and the backup's split keys `borders` with the new IDs.
+    Each new table starts a Region. The other split keys are the backup's `borders`, rewritten with
+    the new table IDs.
     """
     found = {table_prefix(moving.part.new.table_id) for moving in parts}
     for moving in parts:

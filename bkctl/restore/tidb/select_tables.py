@@ -111,7 +111,10 @@ def choose_tables(
 
 
 def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table:
-    """Return the table with renamed tables and sequences updated in its view query or defaults."""
+    """Update the names in a view's query or a table's column defaults, and return the definition.
+
+    This keeps references valid when the restore renames tables or sequences.
+    """
 
     def renamed(column: Column) -> Column:
         if not column.default_is_expr:

@@ -21,7 +21,8 @@ class TableSize(Struct, frozen=True):
 class KnownSizes:
     """Computes the row counts and sizes of tables from the file statistics in backupmeta.
 
-    This works only if each of a table's files holds nothing but its rows or one of its indexes.
+    This works only if each SST file of a table holds either only its rows or only one of its
+    indexes.
     """
 
     def __init__(self, plan: RestorePlan) -> None:
