@@ -67,7 +67,7 @@ def here(monkeypatch: pytest.MonkeyPatch) -> None:
             raise CommandFailedError(name, done.code, done.stdout, done.stderr)
         return Measured(wall=1.0, cpu=1.0, peak=10 << 20, stdout=done.stdout)
 
-    for module in ("run", "contest"):
+    for module in ("run", "comparison"):
         monkeypatch.setattr(f"bkctl.bench.{module}.run_measured", measured)
 
 
@@ -252,8 +252,8 @@ def test_a_damaged_store_is_an_error(
         (["--store", "shorts"], "--store shorts: unknown value; choose from short, long"),
         (["--store", ""], "--store is empty"),
         (["--codec", "gzip"], "--codec gzip: unknown value; choose from zstd"),
-        (["--jobs", "1,x"], "--jobs 1,x: specify numbers"),
-        (["--jobs", "0"], "--jobs 0: specify numbers"),
+        (["--jobs", "1,x"], "--jobs 1,x is invalid; specify a comma-separated list"),
+        (["--jobs", "0"], "--jobs 0 is invalid; specify a comma-separated list"),
         (["--store", "own"], "--db is missing"),
         (["--db", "/nonexistent", "--region-map", "none"], "/nonexistent: no such directory"),
         (["--output", "/nonexistent/x"], "/nonexistent/x: cannot be written"),

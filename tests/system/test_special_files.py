@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -73,7 +74,7 @@ def test_files_of_a_store(file: str, kind: str, sample_store: SampleStore) -> No
     path = found[-1] if found else sample_store.path / file
     says = replace(path, kind)
     told = refused("ranges", "--db", sample_store.path, "--region-map", "none")
-    assert f"{path}: cannot be read" in told
+    assert re.search(rf"{re.escape(str(path))}: [\w ']*cannot be read", told)
     assert says in told
 
 

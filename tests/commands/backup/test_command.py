@@ -249,7 +249,7 @@ def test_a_region_map_that_is_not_of_the_mode_names_file_region_and_field(
     store.close()
     done = run("--db", store.path, "--region-map", bad, "--storage", tmp_path / "r")
     assert done.code == 2
-    for told in (str(bad), "region 7", "end_key"):
+    for told in (str(bad), "Region 7", "end_key"):
         assert told in done.stderr
 
 

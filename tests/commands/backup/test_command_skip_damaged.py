@@ -59,7 +59,7 @@ def test_a_partial_backup_is_taken_only_where_it_is_meant(damaged: Path, tmp_pat
     assert "partial" in bkctl("list", *repository).stdout
     assert ".sst: at offset" in bkctl("show", "x-partial", *repository).stdout
     unknown = bkctl("get", lost_key, "x-partial", *repository)
-    assert (unknown.code, "the store had lost it" in unknown.stderr) == (3, True)
+    assert (unknown.code, "lost in the corrupt store" in unknown.stderr) == (3, True)
     assert bkctl("merge", "x-partial", *repository).code == 2
     assert bkctl("prune", "--keep-last", 1, *repository).code == 0
     assert (tmp_path / "repo" / "x-partial" / "backupmeta").exists()

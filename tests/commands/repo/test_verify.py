@@ -99,7 +99,7 @@ def test_of_seven_parts_one_finds_the_damage_and_all_say_that_they_are_parts(
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("--subset", "8/7"), "--subset: '8/7' is no part of the files"),
+        (("--subset", "8/7"), "--subset: invalid subset '8/7'"),
         (("--subset", "1/7", "--level", "size"), "--level size reads no file"),
         (("--subset", "1/7", "--against", "."), "--against compares all keys"),
     ],

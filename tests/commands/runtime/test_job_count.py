@@ -54,14 +54,20 @@ def test_more_than_four_a_core_are_not_started(
     outcome = backup(sample_store, repository, "--jobs", 9)
     assert outcome.code == 0
     assert started == [4]
-    assert outcome.stderr == "bkctl: --jobs 9 is lowered to 4, the limit of 4 per core\n"
+    assert (
+        outcome.stderr
+        == "bkctl: --jobs 9 is lowered to 4, because bkctl runs at most 4 workers per CPU core\n"
+    )
     for command in (
         ("verify", "b", "--progress", "none"),
         ("restore", "b", "--to", tmp_path / "to", "--progress", "none"),
         ("merge", "b"),
     ):
         told = bkctl(*command, "--storage", repository, "--jobs", 10**9).stderr
-        assert f"--jobs {10**9} is lowered to 4, the limit of 4 per core\n" in told
+        assert (
+            f"--jobs {10**9} is lowered to 4, because bkctl runs at most 4 workers per CPU core\n"
+            in told
+        )
 
 
 def test_more_than_the_work_has_parts_is_said(sample_store: SampleStore, tmp_path: Path) -> None:

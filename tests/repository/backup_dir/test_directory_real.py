@@ -45,4 +45,4 @@ def test_rows_are_found_by_their_tables_names(archive: Path) -> None:
     assert bkctl("get", "mysql.user_r1", "--storage", archive).code == 0
     refused = bkctl("merge", "--storage", archive)
     assert refused.code == 2
-    assert "table schemas that br keeps" in refused.stderr
+    assert "table schemas in br's metadata" in refused.stderr

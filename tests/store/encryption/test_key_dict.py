@@ -195,7 +195,7 @@ def test_a_cipher_that_this_machine_cannot_do_is_refused_by_name(
 
     cipher = module.Cipher("sm4-ctr", bytes(16))
     monkeypatch.setattr(module, "BlockCipher", unable)
-    with pytest.raises(UsageError, match="sm4-ctr: the OpenSSL used by this machine"):
+    with pytest.raises(UsageError, match="sm4-ctr: this machine's OpenSSL library does not"):
         cipher.at(bytes(16), 0)
 
 

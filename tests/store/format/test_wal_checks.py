@@ -46,7 +46,7 @@ def test_a_log_cut_between_two_records_is_refused(made: LoggedStore) -> None:
     size = log.stat().st_size
     while read_wal(log, 4).trouble or log.stat().st_size == size:
         os.truncate(log, log.stat().st_size - 1)
-    with pytest.raises(CorruptionError, match=f"{made.logs[1].name}: writes .* are missing"):
+    with pytest.raises(CorruptionError, match=f"{made.logs[1].name}: the writes .* are missing"):
         held(made.path)
 
 

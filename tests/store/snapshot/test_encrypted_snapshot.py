@@ -129,14 +129,14 @@ def test_the_store_is_only_refused_for_its_key(plain_store: Path) -> None:
     with pytest.raises(SourceError, match="cannot be decrypted with the master key"):
         Source(options_of(store))
     (store.path / "key.dict").unlink()
-    with pytest.raises(CorruptionError, match=r"key\.dict: missing"):
+    with pytest.raises(CorruptionError, match=r"key\.dict: the key dictionary is missing"):
         Source(options_of(store))
 
 
 def test_a_dictionary_of_keys_alone_is_refused(plain_store: Path) -> None:
     store = encrypt_store(plain_store)
     (store.path / "file.dict").unlink()
-    with pytest.raises(CorruptionError, match=r"file\.dict: missing"):
+    with pytest.raises(CorruptionError, match=r"file\.dict: the file dictionary is missing"):
         Source(options_of(store))
 
 

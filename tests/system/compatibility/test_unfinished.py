@@ -45,9 +45,8 @@ def unfinished(stored: Stored, tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def fresh(tmp_path_factory: pytest.TempPathFactory) -> Fresh:
-    """Gives the sums of a backup that is taken in one go; all releases' stores are the same."""
-    stored = Stored(RELEASES[0], tmp_path_factory.mktemp("fresh"))
+def fresh(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Fresh:
+    """Return the sums of an uninterrupted backup of the same release's store."""
 
     @cache
     def take(end: str, *more: str) -> tuple[object, ...]:

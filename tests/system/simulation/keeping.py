@@ -31,7 +31,7 @@ def merge_chain(site: Site, dice: random.Random) -> None:
         "--progress",
         "none",
     )
-    if outcome.code == 2 and "exists already" in outcome.stderr:
+    if outcome.code == 2 and "already exists" in outcome.stderr:
         return  # it was merged before
     if outcome.code:
         raise WrongError("merge refused", outcome.stderr)

@@ -50,7 +50,10 @@ def killed(life: Life, dice: random.Random) -> None:
         stderr=subprocess.DEVNULL,
         env=os.environ | _at(life.clock.ms),
     )
-    while process.poll() is None and sum(1 for _ in folder.rglob("*")) < enough:
+    # A backup can be resumed only once backup.lock has been renamed from its temporary name.
+    while process.poll() is None and not (
+        (folder / "backup.lock").exists() and sum(1 for _ in folder.rglob("*")) >= enough
+    ):
         with suppress(subprocess.TimeoutExpired):
             process.wait(0.005)
     process.kill()
