@@ -227,7 +227,7 @@ def test_a_store_whose_backup_fails_is_an_error(
     outcome = run(*QUICK, *own, "--end-ts", "2026-01-01T02:00:00Z")
     assert outcome.code == 1
     first, last = outcome.stderr.splitlines()
-    assert first.startswith(f"bkctl: measuring {path}")
+    assert first.startswith(f"bkctl: measuring only the store {path}")
     assert last.startswith("bkctl: own store cannot be backed up: Region ")
     assert "key_is_locked: " in last
 
