@@ -94,7 +94,7 @@ class WorkerPool:
         *,
         preload: str = "",
     ) -> None:
-        """Create a pool without workers. Call `adjust_with` to start them.
+        """Create an empty pool. `adjust_with` sets its size, and workers start as jobs need them.
 
         `target` is the function that runs a job. `preload` is the name of a module to import ahead
         of time, so that the first job does not have to wait for it.
@@ -206,6 +206,10 @@ class WorkerPool:
     def _wait(
         self, timeout: float, events: list[PoolEvent], also: Sequence[Connection] = ()
     ) -> bool:
+        """Wait once for messages from the workers, and append the resulting events to `events`.
+
+        Then kill stuck workers and assign queued jobs. Return whether any connection was readable.
+        """
         sources = {worker.connection: worker for worker in self._workers}
         readable = wait([*sources, *also], timeout)
         for connection in readable:

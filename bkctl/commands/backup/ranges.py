@@ -181,8 +181,8 @@ class _Shown(Struct, frozen=True):
     """The data that `bkctl ranges` prints: a backup plan and the results of checking it.
 
     `refused` lists the planned key ranges that conflict with the Region metadata in the stores.
-    `chosen` is set if several stores are read. It records, by Region ID, which store the Region is
-    read from and why.
+    `chosen` is set if replica selection was run, which can also happen with a single store. It maps
+    each Region ID to the ID of the store that the Region is read from, and the reason.
     """
 
     plan: Plan

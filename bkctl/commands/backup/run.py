@@ -68,8 +68,8 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
     """Run `bkctl backup --part`, which backs up one store of a cluster, and print the result.
 
-    The other stores are backed up by separate runs, usually on other machines. `wait` is the value
-    of --wait: how long to wait for those runs.
+    The other stores are backed up by separate runs, usually on other machines. Work that is left to
+    them is logged. `wait` is the value of --wait: how long to wait for those runs.
     """
     from bkctl.backup.parts.part import take_store_backup
 
@@ -108,8 +108,8 @@ def _running(
     """Set up progress reporting and signal handling for the backup that runs in the block.
 
     Yield a tuple of the progress listener and a `Stop` flag, which is set when a signal interrupts
-    the backup. If the block raises BkctlError, the failure is reported to the user's hooks and the
-    metrics file.
+    the backup. If the block raises BkctlError, a failure report is recorded for the user's hooks
+    and the metrics file, and the error is re-raised.
     """
     watch, started_at = reporting.watch, time.time()
     watch.failed = lambda error: failed_report(request, error, started_at)

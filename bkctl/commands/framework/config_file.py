@@ -248,7 +248,8 @@ def _hint(name: str, known: Iterable[str]) -> str:
 def _checked(path: Path, shown: str, option: Any, value: object) -> object:
     """Validate an option's value from the configuration file, and convert it for Typer.
 
-    The result is a bool for a flag. Other values become strings, as on the command line.
+    The result is a bool for a flag. Other values become strings, as on the command line, in a list
+    if the option is repeatable.
     """
     if option.is_flag:
         if isinstance(value, bool):

@@ -85,8 +85,8 @@ def load_region_map(
     Return a tuple of the map and the skipped Regions. A Region is skipped if the store has its
     metadata but not its data.
 
-    `choice` is `store`, `pd`, `none` or a file path. If `store_id` is None, the store's own ID is
-    used.
+    `choice` is `store`, `pd`, `none` or a file path. A file with one of those names must be written
+    like `./store`. If `store_id` is None, the store's own ID is used.
 
     Raise UsageError if `store` is selected without a store, or `pd` without a PD address. Loading
     may also raise RegionMapError, SourceError or CorruptionError.

@@ -35,7 +35,8 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
 
     - hex: two hexadecimal digits per byte. A key in the `table` format is also accepted.
       An encoded key, as pd-ctl prints it, is decoded with a notice.
-    - escaped: text with backslash escapes, as tikv-ctl prints keys.
+    - escaped: text with backslash escapes, as tikv-ctl prints keys. The escapes are \\xNN,
+      \\NNN (octal), \\n, \\r, \\t, \\a, \\b, \\f, \\v, \\", \\' and \\\\.
     - raw: the bytes of the text, unchanged.
     - table: a TiDB key as bkctl prints it, such as t100 (table 100) or t100_r625 (its row 625).
     """

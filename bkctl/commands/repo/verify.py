@@ -348,9 +348,9 @@ def _print_differences(page: Page, found: Verification) -> None:
 
 
 def _describe_later_changes(since: Since) -> Iterator[str]:
-    """Yield messages that count the keys that were changed, deleted or expired since the backup.
+    """Yield messages that count the keys that `verify --against` cannot compare with the store.
 
-    `verify --against` cannot compare these keys with the store.
+    These keys have changed or expired since the backup, or were deleted at an unknown time.
     """
     if since.changed:
         have = "has" if since.changed == 1 else "have"
