@@ -189,7 +189,8 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
 
     That store has the Region's selected replica. Regions outside the backup's key range are
     included, because a transaction's primary key can be anywhere. Regions without a Raft quorum are
-    included only with `allow_minority`.
+    included only with `allow_minority`, which accepts that nothing more will ever be known about
+    their transactions.
     """
     excluded = {*chosen.refused, *(() if allow_minority else chosen.minority)}
     numbers = chosen.numbers
@@ -201,11 +202,11 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
 
 
 def _staging_cipher(job: Job) -> Cipher | None:
-    """Return a random cipher with which to encrypt temporary backup files, or None if none is
-    needed.
+    """Return a random cipher with which to encrypt temporary backup files, or None.
 
-    It keeps the data of an encrypted store from being written to local disk in plaintext. None is
-    needed if the backup itself is encrypted, or if files are staged at their destination.
+    It keeps the data of an encrypted store from being written to local disk in plaintext. Return
+    None if no store is encrypted, if the backup itself is encrypted, or if files are staged at
+    their destination.
     """
     request = job.request
     is_encrypted = any(source.is_encrypted for source in job.stores.sources)

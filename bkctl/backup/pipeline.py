@@ -357,8 +357,8 @@ def protect_from_gc(
 def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[ReadPlan, Claimed]:
     """Reserve the name of a new backup, or reopen the incomplete backup that is being resumed.
 
-    Return the read plan and the reserved backup directory. A resumed backup splits its files by
-    table only if the original run did.
+    Return the read plan, and the reserved backup directory with its reusable checkpoints. A resumed
+    backup splits its files by table only if the original run did.
     """
     request = job.request
     backup_dir = BackupDir(job.storage, job.name)

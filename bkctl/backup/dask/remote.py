@@ -215,7 +215,8 @@ def difference(own: RemoteSource, first: RemoteSource, chosen: Iterable[Choice])
     """Return the reason why a second snapshot of a store cannot replace the first in a backup.
 
     Return "" if the snapshot `own` can replace `first`. For that, both must be of the same store,
-    and each of the `chosen` Regions must have the same Raft state in both.
+    the store must have a Raft log, and each of the `chosen` Regions must have the same Raft state
+    in both.
     """
     if own.ident != first.ident:
         return f"the directory holds store {own.ident.store_id} of cluster {own.ident.cluster_id}"

@@ -213,7 +213,7 @@ def _slots(resources: Mapping[str, float], threads: int) -> dict[int, int]:
     """Return how many jobs a Dask worker can run at once for each store, by store ID.
 
     The counts come from the worker's resources: `--resources store-4=2` allows two jobs for store
-    4. No count exceeds the worker's number of threads.
+    4. Each job occupies a thread, so no count exceeds the worker's number of threads.
     """
     return {
         int(name.removeprefix(RESOURCE)): max(1, min(int(count), threads))

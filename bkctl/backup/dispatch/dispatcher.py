@@ -97,9 +97,9 @@ class FairShares:
 class RunResult(Struct):
     """The result of backing up a set of key ranges: the files written, and the ranges that failed.
 
-    `unchanged` are the key ranges that needed no file because they match the base backup. `in_full`
-    are the key ranges that were backed up in full. `contents` holds digests of the ranges' data.
-    `lost` are the keys that were omitted because of corruption.
+    `unchanged` are the ranges of raw user keys that needed no file because they match the base
+    backup. `in_full` are those that were backed up in full. `contents` holds digests of the ranges'
+    data. `lost` are the keys that were omitted because of corruption.
 
     `has_losses` is true if worker processes died, which may have left unreferenced files.
     `newest_ts` is the newest commit timestamp seen.
@@ -270,10 +270,11 @@ class BackupRun:
             self._listener.range_failed(worker, backup_range, kind, message)
 
     def _handle_lost_job(self, lost: JobLost) -> None:
-        """Handle the death of a worker process during a backup job.
+        """Handle the death of a worker process by retrying or failing its job's key ranges.
 
-        The key range that it was scanning fails, and its other ranges are submitted again. Some
-        files of those ranges may already have been uploading.
+        Usually the range that it was scanning fails, and the other unfinished ranges are submitted
+        again, a limited number of times. `lost.again` can instead allow a retry of all ranges, or
+        of none. Some files of the retried ranges may already have been uploading.
         """
         self._result.has_losses = True
         if self._is_cancelled():

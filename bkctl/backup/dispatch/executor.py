@@ -85,8 +85,7 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Prepare for resolving the transaction locks in `ranges`, and return the workers'
-        settings.
+        """Prepare to resolve the transaction locks in `ranges`, and return the task to run.
 
         An executor either adds the data that workers need to the task, or resolves the locks
         itself. For an offline cluster, `routes` map each key to the store that has its selected

@@ -57,8 +57,8 @@ def balance(
 class Sizes:
     """An estimator of how many bytes a store holds in a key range.
 
-    Each SST file counts entirely at its first key. The size of a Titan blob file is divided evenly
-    among the SST first keys that are within the blob file's key range.
+    Each SST file counts entirely at its first key. Titan blob files can overlap arbitrarily, so the
+    size of each is divided evenly among the first keys of SST and blob files within its key range.
     """
 
     def __init__(self, files: Iterable[LiveFile], blobs: Sequence[BlobFileMeta]) -> None:
@@ -95,11 +95,10 @@ class Sizes:
         return self._before[bisect_left(self.keys, end)] - self._before[self._first(start)]
 
     def split_keys_within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
-        """Yield the keys at which the key range (start, end) can be split, each with a size
-        estimate.
+        """Yield the keys at which the key range (start, end) can be split, with size estimates.
 
-        The keys are the first keys of SST files. The estimate is the number of bytes from `start`
-        to the key.
+        The keys are the first keys of SST files and blob files. Each estimate is the number of
+        bytes from `start` to the key.
         """
         first = self._first(start)
         for number in range(bisect_right(self.keys, start), bisect_left(self.keys, end)):

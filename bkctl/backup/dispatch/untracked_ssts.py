@@ -16,7 +16,7 @@ from bkctl.store.open_store import Source
 
 
 def check_untracked_ssts(source: Source) -> None:
-    """Raise CorruptionError if the store has data in an SST file that its MANIFEST does not list.
+    """Raise CorruptionError if some data exists only in an SST file that the MANIFEST omits.
 
     Such data is recognized by RocksDB sequence numbers that are newer than the store snapshot. If
     no process has the store open, it is also recognized by a first or last key that is missing from

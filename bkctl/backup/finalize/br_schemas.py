@@ -135,7 +135,8 @@ def describe_tables(
     SQL statements that the user must run after `br restore`.
 
     A list of schemas or files that exceeds `limit` bytes is written to separate index files next to
-    backupmeta. No index files remain after a failure, or if there are no tables.
+    backupmeta. An encrypted backup uses `MAX_SECRET_BYTES` instead of `limit`. No index files
+    remain after a failure, or if there are no tables.
     """
     snapshot = BackupSnapshot(backup_dir, meta.files, cipher)
 

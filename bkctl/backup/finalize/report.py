@@ -129,7 +129,7 @@ def refusal_report(job: Job, read: ReadPlan) -> Report:
 
 
 def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
-    """Convert the key ranges that a backup does not cover to errors for the backup report."""
+    """Convert the key ranges that a backup does not cover to errors with TiKV's error kinds."""
     return tuple(
         RangeError(
             each.region_id,

@@ -166,8 +166,8 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
 def _is_of_any_base(claim: bytes | None) -> bool:
     """Return whether an incomplete backup was started without a specific base backup.
 
-    Such a backup depends only on its start timestamp. The result is always false for `--part`
-    backups, because their stores must agree on a base.
+    Such a backup read only the changes since its start timestamp, for all keys. The result is
+    always false for `--part` backups, because their stores must agree on a base.
     """
     parsed = parse_claim(claim)
     return parsed is not None and not parsed.base and not parsed.is_parted

@@ -265,10 +265,11 @@ def find_base_of_window(
 ) -> Base:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
-    The base is the backup that ends at `start_ts`. If there is none, the result has an empty name.
+    The base is the backup that ends at `start_ts`. If there is no usable one, the result has an
+    empty name.
 
     `by_clock` means that the user specified a relative time, which rarely equals the end of a
-    backup. The newest backup that ends before `start_ts` is then used.
+    backup. The newest backup that ends at or before `start_ts` is then used.
     """
     catalog = _read_catalog(storage)
     candidates = [

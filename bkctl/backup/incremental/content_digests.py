@@ -72,9 +72,9 @@ def cut_by_contents(
 
 
 def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[BackupRange]:
-    """Split key ranges to match those for which the base backup has digests (`sums`).
+    """Split and merge key ranges to match those for which the base backup has digests (`sums`).
 
-    Only ranges that must be compared with the base backup are split. All `ranges` must belong to
+    Only ranges that must be compared with the base backup are changed. All `ranges` must belong to
     one store snapshot. The result is in key order.
     """
     ranges = list(ranges)

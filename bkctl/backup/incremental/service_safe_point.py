@@ -130,10 +130,10 @@ class GcHold:
             ) from None
 
     def move_on(self) -> None:
-        """Advance the service GC safe point to the end timestamp of the backup that was just
-        finalized.
+        """Advance the service GC safe point to just before the finalized backup's end timestamp.
 
-        The next incremental backup starts at that timestamp.
+        The next incremental backup starts at that timestamp. PD receives the new value at the next
+        renewal, or when the block ends.
         """
         self._point = max(self._point, self._window[1] - 1)
 

@@ -227,9 +227,9 @@ def _sequence_numbers(columns: Columns) -> U64:
 def _backdated_spans(columns: Columns, base_sequence: int, start_ts: int) -> Iterator[Span]:
     """Yield the changed keys in a batch of SST records that a scan by commit timestamp would miss.
 
-    Only records written after the RocksDB sequence number `base_sequence` are examined. A scan
-    misses RocksDB deletes, and versions committed at or before `start_ts`. Each key is yielded as a
-    (key, key) range.
+    A record counts as changed if its RocksDB sequence number is greater than `base_sequence`, or is
+    0, as in some ingested files. A scan misses RocksDB deletes, and versions committed at or before
+    `start_ts`. Each key is yielded as a (key, key) range.
     """
     value_kind = 1
     sequences = _sequence_numbers(columns)

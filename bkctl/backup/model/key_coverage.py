@@ -219,7 +219,8 @@ def assign_keys_to_ranges(
 def _pieces(ranges: Sequence[KeyRange]) -> Iterator[tuple[_Place, _Place, int]]:
     """Split overlapping key ranges into disjoint pieces, in key order.
 
-    Each piece has a start key, an end key, and the index of the first range that contains it.
+    Each piece has a start position, an end position, and the index of the first range that contains
+    it.
     """
     bounds = [((False, each.start_key), _end(each)) for each in ranges]
     order = sorted(

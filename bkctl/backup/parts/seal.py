@@ -230,8 +230,9 @@ class _Sealing:
         return plan, cover
 
     def _check_done(self, quorum: Quorum, gathered: Gathered) -> None:
-        """Record an error for each key range that is not backed up, and the command that would fix
-        it.
+        """Record an error for each key range that is not backed up.
+
+        For each store that must run again or has not run yet, also record the command to run.
         """
         missing = quorum.missing()
         for brange, why in gathered.refused:

@@ -200,11 +200,12 @@ def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
 def retry_without_corrupt_keys(
     result: RunResult, again: Callable[[list[BackupRange]], RunResult], *, with_locked: bool
 ) -> RunResult:
-    """Retry the key ranges that failed on corruption, leaving out the keys that caused the
-    failures.
+    """Retry the key ranges that failed on corruption, leaving out the keys that caused it.
 
     Return `result` merged with the results of the retries. The omitted keys are added to its
-    `lost`. With `with_locked`, keys whose transaction locks cannot be resolved are omitted too.
+    `lost`. An entire range is omitted if the failing key is unknown, or if the range still fails
+    after `_ROUNDS` retries. With `with_locked`, keys whose transaction locks cannot be resolved are
+    omitted too.
     """
     kinds = {CorruptionError.kind, *([LOCKED] if with_locked else [])}
     for round_number in range(_ROUNDS + 1):

@@ -108,7 +108,7 @@ class RangeFiles:
         self._last_key = entries.keys[len(entries) - 1]
 
     def _cut_full(self, first_key: bytes) -> None:
-        """Save the SST files that have reached the size limit, and start new ones.
+        """Save the current SST files because the size limit is reached, and start new ones.
 
         The new files start at the user key of the data key `first_key`.
         """
@@ -127,10 +127,10 @@ class RangeFiles:
         self._part = part
 
     def _end_of_part(self, bound: bytes) -> bytes:
-        """Return the end key for the current SST file, which holds a single table or index.
+        """Return the end key for the current SST file.
 
-        This is the end of that table or index, or `bound` if that is smaller. An empty `bound`
-        means no limit.
+        This is the end of the file's table or index, or `bound` if that is smaller or the file
+        belongs to no table. An empty `bound` means no limit.
         """
         if self._part is None:
             return bound

@@ -368,8 +368,9 @@ def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
 def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRun:
     """Scan the key ranges of a backup job in turn, and start saving their files.
 
-    An error in one range does not stop the others, but cancellation does. Return the JobRun, which
-    reports the ranges whose files are still being saved.
+    Each range results in one RangeDone or RangeFailed event. An error in one range does not stop
+    the others, but cancellation does. Return the JobRun, which reports the ranges whose files are
+    still being saved.
     """
     # Reference counting frees everything that the hot loop allocates; the collector only costs
     # time.

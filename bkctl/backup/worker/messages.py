@@ -187,7 +187,7 @@ class BackupTask(Struct, frozen=True):
 
 
 class RangeJob(Struct, frozen=True):
-    """A batch of key ranges for one worker to back up, each with its index in the entire run.
+    """A batch of key ranges for one worker to back up, each with a number unique in the run.
 
     `decided` are the transaction locks in these ranges that were resolved in advance, or None.
     """
@@ -241,7 +241,7 @@ class RangeFailed(Struct, frozen=True):
 class RangesEnded(Struct, frozen=True):
     """A worker's report of the results of several key ranges whose files were saved together.
 
-    It also carries the newest commit timestamp that the worker has seen.
+    It also carries the newest commit timestamp seen so far in the job.
     """
 
     ends: tuple[RangeDone | RangeFailed, ...]

@@ -58,7 +58,7 @@ class FamilyFile:
         self.content: ContentHash | None = None
 
     def write(self, keys: ByteStrings, values: ByteStrings) -> None:
-        """Append key-value pairs to the SST file, without updating the totals in `accounting`."""
+        """Append key-value pairs to the SST file. The caller must update `accounting`."""
         if self._sst is None:
             task = self._task
             self._sst = SstWriter(

@@ -73,8 +73,8 @@ class BaseChain:
 class Ranges:
     """A scanner that backs up the transactional key ranges of one job, in order.
 
-    Adjacent ranges are read in a single scan. Methods identify a range by its index in the job,
-    `place`.
+    Adjacent ranges share a single scan where possible. Methods identify a range by its index in the
+    job, `place`.
     """
 
     def __init__(

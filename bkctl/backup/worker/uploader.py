@@ -115,11 +115,11 @@ class Saver:
     ) -> PendingFile:
         """Finish a backup file, start saving it to the storage, and return a future for the result.
 
-        The future raises StorageError if saving fails. The local file is removed whether or not
-        saving succeeds.
+        This takes ownership of `sst`: the local file is removed whether or not saving succeeds. The
+        future raises StorageError if saving fails.
 
-        A small file is finished during this call, which can therefore raise. It is saved later, by
-        `finish_ranges`.
+        Without a staging cipher, a small file is finished during this call, which can therefore
+        raise. It is saved later, by `finish_ranges`.
         """
         if self._staging_cipher is None and sst.plain_bytes < SMALL_BYTES:
             return self._keep(sst, describe)
