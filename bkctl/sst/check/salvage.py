@@ -144,7 +144,11 @@ class Patch:
         yield from self._bytes(at, self._reader.size)
 
     def _open_filter(self, handle: BlockHandle) -> bytes:
-        """Build a replacement for a corrupt SST filter block; the new filter matches every key."""
+        """Build a replacement for a corrupt SST filter block, including the block's trailer.
+
+        The new filter matches every key. Raise CorruptionError if the block is too small to hold
+        it.
+        """
         if handle.size <= _EMPTY_FILTER:
             raise CorruptionError(
                 f"{self._name}: the filter block at offset {handle.offset} is corrupt and too "

@@ -138,8 +138,8 @@ class Decompressor:
         The caller decompresses the data with `put`. Extraction stops once the sizes total
         `plain_bytes`. `limit` is the maximum size of one block.
 
-        Blocks with an unusual codec or size are decompressed immediately, and only they can raise
-        CorruptionError here.
+        Only lz4 and zstd blocks of 128 bytes to 2 MiB that need no dictionary stay compressed.
+        Other blocks are decompressed immediately, and only they can raise CorruptionError here.
         """
         sizes: list[int] = []
         bodies: list[Body] = []

@@ -76,9 +76,7 @@ class DamageList:
         return bool(self._found)
 
     def all(self) -> list[Damage]:
-        """Return the problems found in the file, plus a final note if there
-        were too many to list.
-        """
+        """Return the problems found in the file, plus a final note if there were over `LIMIT`."""
         found = list(self._found)
         if self._more:
             found.append(

@@ -54,10 +54,10 @@ class Suffixes(Struct, frozen=True):
 
 
 def read_suffixes(data: U8, entries: Entries) -> U64 | None:
-    """Return the last 8 bytes (the MVCC timestamp) of each key in SST blocks, as numbers.
+    """Return the last 8 bytes (the MVCC timestamp) of each user key in SST blocks, as numbers.
 
-    The prefix-compressed keys are not rebuilt. Return None if a key is too short, or if its last 8
-    bytes cannot be determined this way.
+    The prefix-compressed keys are not rebuilt. Return None if a user key is shorter than 8 bytes,
+    or if it shares some of those bytes with a previous key of another length.
     """
     lengths, is_there = entries.key_lengths, entries.is_there
     at = (lengths - (TRAILER_SIZE + SUFFIX_SIZE)) * is_there

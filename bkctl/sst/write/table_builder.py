@@ -57,8 +57,8 @@ class TableBuilder:
     def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
         """Start building an SST file whose blocks are compressed with `codec` at `level`.
 
-        Input blocks that are already compressed with `reused_codec` (RocksDB's name for the codec)
-        are copied unchanged.
+        A `level` of None selects the fastest level. Input blocks that are already compressed with
+        `reused_codec` (RocksDB's name for the codec) are copied unchanged.
         """
         self._written: list[Piece] = []
         self._type, self._compress = compressor(codec, level)

@@ -78,7 +78,8 @@ class Compression(Struct, frozen=True):
 class FinishedSst(Struct, frozen=True):
     """The size in bytes and the SHA-256 of a completed SST file.
 
-    An encrypted file also has an initialization vector (IV).
+    The hash covers the bytes as stored, after any encryption. An encrypted file also has an
+    initialization vector (IV).
     """
 
     path: Path

@@ -19,7 +19,7 @@ def last_write(store: Path) -> float:
 
 
 def state_of_files(store: Path) -> str:
-    """Return a string that lists the names and sizes of a RocksDB database's files.
+    """Return a string with the names and sizes of a database's SST, WAL and MANIFEST files.
 
     Comparing two such strings shows whether the database was written to in between.
     """

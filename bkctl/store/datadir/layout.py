@@ -60,9 +60,10 @@ def locate(
 ) -> StoreLayout:
     """Find the database and write-ahead log (WAL) directories of the store at `path`.
 
-    `path` is a TiKV data directory or a RocksDB directory. `wal_dir` overrides the WAL directory.
-    `master_key` is the key file of an encrypted store, and `warn` is called if its permissions are
-    unsafe.
+    `path` is a TiKV data directory or a RocksDB directory. `wal_dir` overrides the WAL directory,
+    which is otherwise the database directory or the one named in the newest OPTIONS file.
+    `master_key` is the key file of an encrypted store, and `warn` is called if other users can read
+    or change a master key file.
 
     Raise SourceError if `path` is not a RocksDB database that bkctl can read. Raise CorruptionError
     if the encryption dictionaries are corrupt.

@@ -19,7 +19,10 @@ API_NAMES = {API_V1: "V1", API_V1TTL: "V1TTL", API_V2: "V2"}
 
 
 class StoreIdent(Struct, frozen=True):
-    """The identity of a TiKV store: its cluster ID, store ID and API version."""
+    """The identity of a TiKV store: its cluster ID, store ID and API version.
+
+    The API version determines how RawKV data is encoded.
+    """
 
     cluster_id: int = 0
     store_id: int = 0

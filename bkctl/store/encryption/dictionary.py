@@ -203,8 +203,9 @@ class PathFinder:
     def _find_root(self, folder: str, names: Iterable[str]) -> str | None:
         """Work out which path TiKV used for its data directory, from the paths in `file.dict`.
 
-        `names` are those paths. The result is the parent of the subdirectory named `folder`, or
-        None if no path contains that subdirectory.
+        `names` are those paths. The result is the part before the subdirectory named `folder`,
+        including any trailing slash, or None if no file is listed directly in that subdirectory.
+        Raise SourceError if the result is ambiguous.
         """
         if folder not in self._roots:
             inside = re.compile(f"(|.*/){re.escape(folder)}/[^/]+", re.DOTALL)

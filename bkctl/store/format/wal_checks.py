@@ -227,9 +227,10 @@ def _check_damage(
 
 
 def _check_reach(taken: Sequence[_ReadLog], state: ManifestState) -> None:
-    """Raise CorruptionError if an SST file has newer writes than the end of the WAL.
+    """Raise CorruptionError if the SST files show that the WAL is truncated.
 
-    Such writes show that the WAL is truncated.
+    They do if a column family was flushed after the last WAL file with writes was closed, and holds
+    writes newer than the end of the WAL. Ingested SST files do not count.
     """
     last = next((this for this in reversed(taken) if this.found.first is not None), None)
     if last is None or any(tracked.number == last.log.number for tracked in state.tracked_logs):

@@ -37,8 +37,8 @@ class Ways(Struct, frozen=True):
     """The data sources that a scan can use to read one column family.
 
     `tables` returns the SST files, which bkctl normally reads itself. It raises UnreadableError if
-    they do not hold the entire column family. `plain` then starts a RocksDB scan, given a start key
-    and that error.
+    they do not hold the entire column family. If bkctl's own readers fail for this or any other
+    reason, `plain` starts a RocksDB scan, given a start key and the error.
 
     `blobs` reads values from Titan's blob files. Blocks compressed with `reused_codec` are also
     kept in compressed form, so that an SST writer can copy them.

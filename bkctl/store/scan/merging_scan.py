@@ -146,7 +146,9 @@ class MergedScan:
         return self._inside(merged)
 
     def _cut(self, pieces: list[Columns], bound: Position) -> None:
-        """Set aside the records that sort after `bound`, so that the next merge handles them."""
+        """Remove the records that sort after `bound` from `pieces`; keep them
+        for the next merge.
+        """
         before: list[Columns] = []
         after: list[Columns] = []
         for piece in pieces:

@@ -41,9 +41,9 @@ class Lookup:
     def find(self, keys: ByteStrings, plain_bytes: int) -> StoredValues | None:
         """Look up the sorted `keys` in the SST files and return the newest value of each.
 
-        Reading stops after roughly `plain_bytes` uncompressed bytes. The result may therefore cover
-        only the first few keys, but always at least one. Return None if one of those keys is
-        missing or deleted.
+        About `plain_bytes` uncompressed bytes are read, and at most twice that, except that each
+        sorted run may always read one block. The result may therefore cover only the first few
+        keys, but always at least one. Return None if one of those keys is missing or deleted.
 
         Raise UnreadableError, CorruptionError or StorageError if the SST files cannot be read.
         """

@@ -38,7 +38,7 @@ _MANIFEST = "MANIFEST-000001"
 class LogPiece(Struct, frozen=True):
     """A chunk of a store's write-ahead log (WAL) that is replayed as one unit.
 
-    It holds write batches, grouped by WAL file number, with a total of `size` bytes.
+    It holds write batches in log order, grouped by WAL file number, with a total of `size` bytes.
     """
 
     batches: dict[int, list[bytes]]

@@ -51,11 +51,11 @@ class StoreSnapshot:
     """A consistent, point-in-time set of a store's RocksDB files, kept in a private directory.
 
     Use it as a context manager, and open `db_dir` read-only. If `has_wal` is true, the copied WAL
-    files must first be replayed within `replaying`.
+    files must be replayed within `replaying` before worker processes start.
 
     `state` lists the live files, and `manifest` is the store's MANIFEST, for messages.
-    `unknown_files` are SST files that the MANIFEST never mentions. `is_live` is true if another
-    process had the store open.
+    `unknown_files` are SST files in the store that its MANIFEST never mentions. `is_live` is true
+    if another process had the store open.
     """
 
     manifest: Path

@@ -36,7 +36,7 @@ _NUMBERS = {_ADDED: 2, _ADDED_V2: 4, _ADDED_V3: 5}
 class BlobFileMeta(Struct, frozen=True):
     """The entry of one blob file in Titan's MANIFEST.
 
-    `size` is in bytes. The file's smallest and largest keys are empty if they are unknown.
+    `size` is in bytes. `smallest_key` and `largest_key` are user keys, and are empty if unknown.
     """
 
     number: int
