@@ -183,7 +183,10 @@ class _Peer(msgspec.Struct, gc=False):
     is_learner: bool | None = None
 
     def flags(self) -> int:
-        """Pack the peer's role and whether it is a witness into one byte."""
+        """Pack the peer's role and whether it is a witness into one byte.
+
+        The byte is the role's number, plus the bit 0x80 for a witness.
+        """
         role = self.role if self.role_name is None else self.role_name
         # Older PD versions have no roles, only a learner flag.
         flags = bool(self.is_learner) if role is None else _FLAGS[role]

@@ -238,7 +238,10 @@ def flashback(replica: Replica, request: _Admin) -> None:
 
 
 def switch_witnesses(replica: Replica, request: _Admin) -> None:
-    """Apply a Raft command that turns peers into witnesses (replicas without data) or back."""
+    """Apply a Raft command that turns peers into witnesses (replicas without data) or back.
+
+    If this store's peer stops being a witness, it is unavailable until it has received its data.
+    """
     _require(request, "switch_witnesses")
     region = copy_region(replica.region)
     own = replica.peer

@@ -81,9 +81,9 @@ class ApplyLog(Struct, frozen=True):
     """A request to the Raft log subprocess to apply log entries to the store snapshot.
 
     `mode` determines how far each Region's log is applied. The exception is the Regions in
-    `decided`, for which this store's replica was selected. Their logs are applied to the end, or
-    until the Region's membership changes. `decided` maps each Region ID to its conf_ver at the time
-    of selection.
+    `decided`, for which this store's replica was selected. Their logs are applied to the end.
+    `decided` maps each Region ID to its conf_ver at the time of selection. Once a log entry
+    increases conf_ver, the selection expires and `mode` applies to that Region too.
     """
 
     mode: RaftLogMode

@@ -45,7 +45,7 @@ class ReplicaStatus(Struct, frozen=True):
     - `trouble` is the reason why the Region cannot be read.
     - `peer_ids` are (store ID, peer ID) pairs.
     - `merge_target` is the ID and epoch version of the Region that this one is being, or was,
-      merged into.
+      merged into. While the merge is pending, the version is the one from when it was prepared.
     - `through` is the TSO up to which the unapplied entries contain no writes. It is 0 if unknown,
       and None if they contain no writes at all.
     """

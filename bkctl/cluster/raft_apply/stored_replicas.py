@@ -53,7 +53,7 @@ class Replicas:
     def __init__(self, kv: KvStore, store_id: int) -> None:
         """Read which Regions the KV store has replicas of, and the applied Raft index of each.
 
-        Raise CorruptionError for a corrupt record.
+        `applied` maps each Region ID to that index. Raise CorruptionError for a corrupt record.
         """
         self._kv, self._store_id = kv, store_id
         self.applied = {

@@ -55,7 +55,7 @@ ENTRIES, CLEAN, COMPACT, PUT, DELETE = range(5)
 class Item(NamedTuple):
     """One operation on a Region, as recorded in a Raft Engine log batch.
 
-    `kind` determines which fields are used:
+    `kind` determines which fields are used, and the others are 0 or empty:
 
     - ENTRIES adds `entry_count` Raft entries from `log_index` on. `value` has their end offsets.
     - COMPACT drops the Raft entries below `log_index`.

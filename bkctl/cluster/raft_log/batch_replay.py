@@ -95,6 +95,11 @@ class Replay:
     def _apply(
         self, tables: _Tables, items: list[Item], place: int, *, older: _Tables | None = None
     ) -> None:
+        """Apply the items of a log batch to the per-Region indexes in `tables`.
+
+        For a batch of the append queue, removals also apply to `older`, the indexes of the rewrite
+        queue.
+        """
         for item in items:
             kind, region_id, log_index, entry_count, key, value = item
             if kind in (ENTRIES, PUT):

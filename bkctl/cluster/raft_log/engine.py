@@ -130,7 +130,7 @@ class PinnedRaftEngine:
 
         `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
         dropped. If a running store overwrites a file during the scan, the scan restarts with the
-        current files.
+        current files, so the log reflects a later time. Raise SourceError if that keeps happening.
         """
         for _ in range(_ATTEMPTS):
             log = self._try_read(keep_from)
@@ -222,7 +222,8 @@ def copy_batches(tables: Collection[RegionTable], blocks: BatchBlocks, folder: P
     """Copy the needed Raft log batches to a temporary file in `folder`, and return its reader.
 
     The needed batches are those that the per-Region indexes `tables` refer to. These indexes are
-    updated to point into the copy. The file disappears when its reader is closed.
+    updated to point into the copy, whose checksums include no file signature. The file disappears
+    when its reader is closed.
 
     Raise StorageError if the file cannot be written, and CorruptionError if a batch is no longer
     valid.

@@ -64,7 +64,10 @@ class Walk:
         until: int | None = None,
         point_in_time: bool = False,
     ) -> None:
-        """Prepare to iterate over the log batches of a Raft Engine file, up to the offset `until`.
+        """Prepare to iterate over the log batches of a Raft Engine file.
+
+        If `until` is set, the iteration stops at the first valid batch that starts at or after that
+        offset.
 
         Corruption normally raises CorruptionError. If both `is_newest` (the file is the last of its
         sequence) and `point_in_time` are set, corruption ends the iteration instead.
@@ -155,6 +158,7 @@ class Walk:
         return _items(file.read_at(items_at, header.size - header.items_at - CHECKSUM_SIZE))
 
     def _bytes(self, pos: int, size: int) -> memoryview:
+        """Return `size` bytes at the offset `pos`, or fewer at the end of the file."""
         start = pos - self._window_at
         if not 0 <= start <= start + size <= len(self._window):
             self._window = self._file.read_at(pos, max(size, _WINDOW))

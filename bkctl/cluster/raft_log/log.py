@@ -125,6 +125,8 @@ class PinnedRaftLog(Protocol):
     def read(self, keep_from: Mapping[int, int]) -> RaftLog:
         """Read the open files and return the Raft log. Call this only once.
 
+        The returned log is usable until this object is closed.
+
         `keep_from` maps a Region ID to the first Raft index that is needed. Earlier entries may be
         dropped. Needed entries are kept even if a running store has compacted them since the KV
         store snapshot. For other Regions, all uncompacted entries are kept.

@@ -43,8 +43,8 @@ class LostValues(Struct, frozen=True):
     """A request to find the user keys that are visible at `end_ts` but have unreadable values.
 
     `db_dir` is the store snapshot to search, and `source` is the store's path for messages. `spans`
-    are the key ranges to search. They must not split the versions of a user key. `gone` are the
-    sorted, disjoint key ranges of the default CF that are known to be lost.
+    are the ranges of data keys to search. They must not split the versions of a user key. `gone`
+    are the sorted, disjoint key ranges of the default CF that are known to be lost.
 
     `is_raw` means that the store holds RawKV data, and `has_plain_keys` that its keys are
     unencoded.

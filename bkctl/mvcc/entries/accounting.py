@@ -88,6 +88,7 @@ class Accounting:
 def _group_by_key_length(
     keys: ByteStrings, values: ByteStrings
 ) -> Iterator[tuple[ByteStrings, ByteStrings]]:
+    """Split records into groups whose keys can be padded to equal length with little memory."""
     while keys.width is None and (longest := int(keys.lengths.max(initial=0))):
         if longest * len(keys) <= _MAX_PADDED_BYTES:
             break

@@ -98,7 +98,8 @@ class ChangedRecords:
         """Return the records of one key range that differ between the store and the backup chain.
 
         `ours` and `values` come from the store, and `theirs` from the chain. `deleted` maps each
-        user key that the chain has deleted to the versioned key of that delete.
+        user key that the chain has deleted to the versioned key of that delete. The result is in
+        key order.
         """
         rows, others = _unmatched_rows(ours, theirs)
         shown = dict(zip(ours.strings.take(rows).tolist(), values.take(rows).tolist(), strict=True))
@@ -178,7 +179,10 @@ def _match_hashes(numbers: U64, others: U64) -> I64:
 
 
 class _StoreSide:
-    """A read buffer for the store's visible records, which are compared with the backup chain."""
+    """A read buffer for the store's visible records, which are compared with the backup chain.
+
+    `reached` is the last user key that has been read.
+    """
 
     def __init__(self, shown: Shown, form: Form, shown_keys: KeySum) -> None:
         self._shown, self._form, self._sum = shown, form, shown_keys
@@ -204,7 +208,10 @@ class _StoreSide:
 
 
 class _ChainSide:
-    """A read buffer for the backup chain's keys, which are compared with the store."""
+    """A read buffer for the backup chain's keys, which are compared with the store.
+
+    It holds both visible and deleted keys. `reached` is the last user key that has been read.
+    """
 
     def __init__(self, records: RecordSource, form: Form, shown_keys: KeySum) -> None:
         self._records, self._form, self._sum = records, form, shown_keys

@@ -55,9 +55,9 @@ class LongValues:
         return size // self._usual_size if self._usual_size else 0
 
     def fetch(self, keys: ByteStrings) -> Iterator[tuple[ByteStrings, ByteStrings]]:
-        """Fetch the default CF values of `keys`, and yield (keys, values) a few MiB at a time.
+        """Fetch the default CF values of `keys`, and yield (keys, values) chunks in key order.
 
-        Raise CorruptionError if a value is missing.
+        A chunk holds a few MiB, or one large value. Raise CorruptionError if a value is missing.
         """
         start, barren = 0, 0
         while start < len(keys):
