@@ -118,7 +118,8 @@ class LockResolver:
     ) -> tuple[dict[int, _Outcome], OpenLock | None]:
         """Find out whether the transactions that own these locks were committed or rolled back.
 
-        Return the outcomes by start_ts, and the first lock whose transaction has not ended.
+        Return the outcomes by start_ts, and the first lock whose transaction has not ended. An
+        expired transaction is rolled back or committed by this call.
         """
         ends: dict[int, _Outcome] = {}
         undecided: dict[int, str] = {}
@@ -199,9 +200,9 @@ class LockResolver:
         return self._stores.call(primary, lambda store: store.tikv.KvCheckTxnStatus, request)[0]
 
     def _end_async(self, primary: LockInfo) -> _Outcome | None:
-        """Determine the outcome of an async-commit transaction by checking its secondary locks.
+        """Commit or roll back an async-commit transaction, as its secondary locks determine.
 
-        Return None if the transaction fell back to ordinary two-phase commit.
+        Return the outcome, or None if the transaction fell back to ordinary two-phase commit.
         """
         start_ts, commit_ts = primary.lock_version, primary.min_commit_ts
         missing: int | None = None

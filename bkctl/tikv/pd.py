@@ -308,7 +308,11 @@ class PdClient:
             self._find_leader(deadline)
 
     def _find_leader(self, deadline: Deadline) -> None:
-        """Find the current PD leader by asking each known PD member in turn."""
+        """Find the current PD leader by asking each known PD member in turn.
+
+        Answers from another cluster are ignored. Raise ClusterError if no leader is found by
+        `deadline`.
+        """
         while True:
             problems, is_hopeless = [], not self._members
             for endpoint in dict.fromkeys((*self._members, *self._given)):

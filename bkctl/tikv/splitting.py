@@ -49,7 +49,8 @@ def scatter_regions(
 ) -> None:
     """Ask PD to spread Regions evenly over the stores, and wait for them to move.
 
-    A failure is only reported to `warn`, because data can be ingested without this step.
+    The wait ends after `_MOVING_SECONDS`. A timeout or a failure is only reported to `warn`,
+    because data can be ingested without this step.
     """
     pd = stores.pd
     try:

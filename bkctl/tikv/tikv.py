@@ -250,7 +250,7 @@ def _led_by(region: Region, leader: Peer | None) -> Region:
 
 
 def _first_to_ask(region: Region) -> Peer:
-    """Choose the peer to contact first for a Region whose leader PD does not know."""
+    """Choose the voting peer to contact first for a Region whose leader PD does not know."""
     peers = _voters(region)
     if not peers:
         raise RegionRefusedError(f"region {region.id} has no leader", RetryCause.UNREACHABLE)

@@ -84,8 +84,9 @@ class StoredMeta(Struct, frozen=True):
     def damage(self, report: Report | None) -> str:
         """Check backupmeta against the SHA-256 in the backup's report, and describe any mismatch.
 
-        Return "" if there is no mismatch. No other check detects a flipped bit in a file's key
-        range or in a version string.
+        If no hash was recorded and bkctl wrote the backup, check instead that encoding the metadata
+        again yields the same file. Return "" if there is no mismatch. No other check detects a
+        flipped bit in a file's key range or in a version string.
         """
         if report is not None and report.backupmeta_sha256:
             matches = self.sha256 == report.backupmeta_sha256

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class RecoveryPoints(Struct, frozen=True):
-    """Maps keys to their recovery point, the timestamp up to which a backup has all their writes.
+    """Maps keys to their recovery point, the TSO up to which a backup has all their writes.
 
     Each entry of `parts` is a recovery point and the set of keys that have it. The entries are
     ordered newest first and do not overlap. A key that is in no entry has no recovery point.

@@ -141,8 +141,8 @@ class Report(Struct, frozen=True):
     seconds, or 0 if unknown. `gaps` are key ranges for which no Region was found. `resumed` counts
     the ranges that earlier runs finished.
 
-    `base`, `base_end_ts` and `base_sha256` identify the base backup. `note` explains why that base
-    was chosen, and is not stored.
+    `base`, `base_end_ts` and `base_sha256` are the base backup's name, end timestamp and backupmeta
+    hash. `note` explains why that base was chosen, and is not stored.
 
     `complete_through` is the timestamp up to which no write is missing, or None if it was not
     recorded. `backupmeta_sha256` is empty until the backup is finalized.

@@ -166,8 +166,8 @@ def read_table_scope(
     `start_ts` is the backup's start timestamp, or 0 for a full backup. `is_empty_of_br` means that
     br took the backup but found nothing to back up.
 
-    Return None if the backup lists no schemas and `is_empty_of_br` is false. Raise CorruptionError
-    if the metadata is corrupt.
+    Return None if the backup lists no schemas and `is_empty_of_br` is false, which means that a
+    program other than br wrote it. Raise CorruptionError if the metadata is corrupt.
     """
     databases: set[str] = set()
     tables = sorted(map(_intern, _read_tables(backup_dir, databases)), key=lambda table: table.id)

@@ -65,7 +65,7 @@ class BackupFile(Struct, frozen=True):
 
     `cipher_iv` is the IV of an encrypted file. TiKV also records unused IVs, which
     `bkctl.repository.backup_dir.encryption` clears. `content` is an optional digest of the file's
-    RawKV data.
+    RawKV data, excluding timestamps.
     """
 
     name: str
@@ -103,7 +103,10 @@ def open_end(last_key: bytes) -> bytes:
 
 
 class RawRange(Struct, frozen=True):
-    """A RawKV key range `[start_key, end_key)` that was backed up from one column family."""
+    """A RawKV key range `[start_key, end_key)` that was backed up from one column family.
+
+    The bounds are raw user keys.
+    """
 
     start_key: bytes
     end_key: bytes
@@ -117,7 +120,8 @@ class BackupMeta(Struct, frozen=True):
     `backup_size` is in bytes, or 0 if it was not recorded. `tables` has the TiDB table schemas for
     br, or is None. `is_partial` means that keys are missing because the store was corrupt.
 
-    `cluster_version` and `br_version` are free text, and must be escaped before display.
+    `cluster_version` and `br_version` are free text that may have several lines, and must be
+    escaped before display.
     """
 
     cluster_id: int

@@ -225,7 +225,8 @@ class _Walk:
     def _register_entry(self, entry: backup_pb2.File) -> str:
         """Validate the name and hash of a file that the metadata lists, and return the name.
 
-        Raise CorruptionError if the file was already listed.
+        Raise CorruptionError if either is invalid or if the file was already listed, which also
+        rules out cycles among the metadata files.
         """
         name = str(entry.name)
         try:

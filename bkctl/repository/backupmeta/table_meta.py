@@ -50,7 +50,7 @@ class TableNotes(Struct, frozen=True):
 
     `beside` names the SST files that hold no table data, which are hidden from br. `file_objects`
     and `beside_objects` are the metadata files, if any, that list SST files. `ddl_objects` are the
-    metadata files with the DDL jobs of an incremental backup.
+    metadata files with the DDL jobs of an incremental backup taken by br.
     """
 
     schemas: tuple[bytes, ...] = ()

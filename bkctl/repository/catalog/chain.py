@@ -100,7 +100,7 @@ class Chains:
 
     @property
     def roots(self) -> tuple[ChainNode, ...]:
-        """Return the backups that have no base in the repository, each with its tree of dependents.
+        """The backups that have no base in the repository, each with its tree of dependents.
 
         They are ordered oldest first. Besides full backups, they include incremental backups whose
         base is missing, and directories that are not usable backups.
@@ -155,10 +155,11 @@ class Chains:
         """Return the backup called `name`, even if it is unfinished or corrupt.
 
         The name `latest` means the newest complete backup. In that case, `store_id` limits the
-        choice to one store, and `prefer_whole` prefers backups of the entire key space.
+        choice to one store, and `prefer_whole` prefers backups that were taken without key limits
+        or `--filter`.
 
         Raise UsageError if there is no such backup, or if `latest` matches backups of several
-        stores. Raise DamagedBackupError if only corrupt backups exist.
+        stores. Raise DamagedBackupError if `latest` finds only corrupt backups.
         """
         if name == LATEST:
             return self._newest(self._complete(store_id), prefer_whole)

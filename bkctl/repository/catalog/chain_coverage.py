@@ -52,8 +52,9 @@ class ChainLink(Struct, frozen=True):
     `lineages` and `contents` record store states and data digests, which later backups use to
     detect changes.
 
-    `is_of_tables` marks a table backup taken by br. Each entry of `possibly_new` pairs the keys of
-    a table with the keys of those of its partitions that may be newer than the base backup.
+    `is_of_tables` marks a table backup taken by br, whose `window` is the keys of its tables. Each
+    entry of `possibly_new` pairs the keys of a table with the keys of those of its partitions that
+    may be newer than the base backup.
     """
 
     name: str

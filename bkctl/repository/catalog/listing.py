@@ -86,11 +86,13 @@ class Catalog(Struct, frozen=True):
     ) -> list[BackupSummary]:
         """Choose the backup to restore, and return it together with the base backups that it needs.
 
-        The backup is chosen by `name`, or as the newest one that ends at or before the TSO `at`. By
-        default, it is the newest backup. Unless a name is specified, `prefer_whole` prefers backups
-        of the entire key space, and `store_id` limits the choice to one store.
+        The backup is chosen by `name`, or as the newest complete one that ends at or before the TSO
+        `at`. By default, it is the newest complete backup. Unless a name is specified,
+        `prefer_whole` prefers backups that were taken without key limits or `--filter`, and
+        `store_id` limits the choice to one store.
 
-        The result may include corrupt backups. Raise UsageError if a needed backup is missing.
+        The result is in restore order, and may include corrupt backups. Raise UsageError if a
+        needed backup is missing.
         """
         chains = self.chains
         if at is not None:
@@ -160,10 +162,11 @@ def read_catalog(storage: Storage, *, to_show: bool = False) -> Catalog:
     """List the backups of a repository and read a summary of each.
 
     A corrupt backup is listed and marked as corrupt. Directories with invalid backup names are
-    skipped. Raise StorageError if the storage fails or does not exist.
+    skipped. Raise StorageError if the storage fails or does not exist, and UsageError if the
+    repository has more than `MAX_FOLDERS` directories.
 
     With `to_show`, a directory that cannot be read is also marked as corrupt instead of causing an
-    error. Such a catalog is only suitable for display.
+    error, unless none can be read. Such a catalog is only suitable for display.
     """
     folders = [BackupDir(storage, name) for name in backup_folders(storage)]
     is_single = storage.stat(META_NAME) is not None

@@ -32,14 +32,15 @@ class MetaTotals(Struct, frozen=True):
     """A summary of a backupmeta file: the backup's file count, sizes and header fields.
 
     Timestamps are TSOs, and sizes are in bytes. `sha256` is the hash of backupmeta. `store_id` is
-    the store that all file names refer to, or None if they differ.
+    the store that all file names refer to, or None if they differ or if br backed up tables.
 
     For RawKV data, `families` are the column families, and `window` is the key range if there is
     exactly one. For a table backup taken by br, `tables` lists its tables.
 
     `layout` determines which br command can restore the backup. `least_br` is the oldest br version
     that can read it, or empty if all can. `is_partial` means that keys are missing because the
-    store was corrupt. `is_own` means that bkctl wrote the backup. `is_log` marks a br log backup.
+    store was corrupt. `is_own` means that bkctl wrote the backup. `is_log` marks a br log backup,
+    which has a start timestamp but no end.
     """
 
     cluster_id: int

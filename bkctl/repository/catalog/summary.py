@@ -70,9 +70,9 @@ class BackupState(str, Enum):
 class Claim(Struct, frozen=True):
     """The contents of backup.lock: who started the backup, when, and with which settings.
 
-    Missing fields are empty, 0 or None. `window` is the key range that the run was limited to, and
-    `tables` are its table filters. `key_check` is a fingerprint of the encryption key. `base` names
-    the base backup. For a merge, `merged` names the last of the source backups.
+    Missing fields are empty, 0 or None. `window` is the range of raw user keys that the run was
+    limited to, and `tables` are its table filters. `key_check` is a fingerprint of the encryption
+    key. `base` names the base backup. For a merge, `merged` names the last of the source backups.
 
     `is_deleted` means that deletion has started. `is_of_several` means that the backup covers
     several stores. `is_parted` means that the stores are backed up separately on several machines.
@@ -168,8 +168,9 @@ class BackupFacts(Struct, frozen=True):
 
     @property
     def reach(self) -> int:
-        """The TSO up to which the backup has all writes, or its end timestamp
-        if that is unknown.
+        """The TSO up to which the backup has all writes, but at most its end timestamp.
+
+        If that TSO is unknown, the end timestamp is used.
         """
         return min(self.end_ts or 0, self.through or self.end_ts or 0)
 

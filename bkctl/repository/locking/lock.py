@@ -53,7 +53,8 @@ def of_store(cluster_id: int, store_id: int) -> Lockable:
 def pins_and_tags_lock() -> Lockable:
     """Describe the repository lock that a run must hold to change pins and tags.
 
-    It conflicts only with the repository-wide lock, bkctl.lock.
+    Each call returns a lock with a new name, so it conflicts only with the repository-wide lock,
+    bkctl.lock.
     """
     name = f"{LOCKS_FOLDER}/marks-{os.urandom(8).hex()}.lock"
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)

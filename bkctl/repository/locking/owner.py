@@ -30,7 +30,10 @@ _MAX_PID = (1 << 31) - 1
 
 
 class Life(Enum):
-    """The state of the process that holds a repository lock: exited, running or unknown."""
+    """The state of the process that holds a repository lock: exited, running or unknown.
+
+    The state is unknown unless one of the other two can be proved.
+    """
 
     GONE = "gone"
     ALIVE = "alive"

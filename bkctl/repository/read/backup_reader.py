@@ -37,8 +37,9 @@ _Pairs = Iterator[tuple[bytes, bytes]]
 class Version(Struct, frozen=True):
     """The state of one key as recorded in a backup: its value, or None if it was deleted.
 
-    `commit_ts` is a TSO, or 0 if unknown. `expiry` is the Unix time at which a RawKV key expires,
-    or 0 for never. `has_expired` means that the key had already expired when the backup was taken.
+    `key` is a raw user key. `commit_ts` is a TSO, or 0 if unknown. `expiry` is the Unix time at
+    which a RawKV key expires, or 0 for never. `has_expired` means that the key had already expired
+    at the timestamp as of which the backup is read.
     """
 
     key: bytes

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class _RecordLayer(Struct, frozen=True):
-    """One backup of a backup chain, together with the keys that are to be read from it."""
+    """One backup of a backup chain, with the raw user keys that are to be read from it."""
 
     backup_dir: BackupDir
     files: dict[str, BackupFile]
@@ -82,7 +82,7 @@ class ChainRecords:
         return ChainScan(self._tables, list(self._pieces(lower, upper)))
 
     def _pieces(self, lower: bytes, upper: bytes) -> Iterator[tuple[bytes, bytes, frozenset[int]]]:
-        """Split a key range into subranges that are each read from a fixed set of backups.
+        """Split a range of data keys into subranges that are each read from a fixed set of backups.
 
         Yield the lower key, the upper key and the backup indexes of each subrange.
         """

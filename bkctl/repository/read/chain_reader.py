@@ -232,7 +232,7 @@ class ChainReader:
     def _is_spanned_by_file(self, raw_key: bytes) -> bool:
         """Return whether `raw_key` is in the key range of one of the backup's SST files.
 
-        The result is False unless the chain consists of a single full backup.
+        The result is False unless the chain consists of a single full backup that is not partial.
         """
         return (
             len(self._layers) == 1

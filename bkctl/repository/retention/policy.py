@@ -67,7 +67,8 @@ class Verdict(Struct, frozen=True):
     """The decision whether the retention policy keeps one backup.
 
     `reasons` lists why the backup is kept. If it is empty, the backup is deleted. `warning` is set
-    if the backup is kept only because newer backups are missing some of its tables.
+    if the backup is kept only because newer backups of the same databases are missing some of its
+    tables.
     """
 
     backup: BackupSummary
@@ -131,7 +132,11 @@ def _end_ts(backup: BackupSummary) -> int:
 
 
 def _effective_ts(backup: BackupSummary) -> int:
-    """Return the TSO that the retention rules use as the time of a backup's data."""
+    """Return the TSO that the retention rules use as the time of a backup's data.
+
+    It is the TSO up to which the backup has all writes. If that is unknown, the end timestamp is
+    used, or failing that, the creation time.
+    """
     return backup.facts.reach or _end_ts(backup)
 
 

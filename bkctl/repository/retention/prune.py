@@ -188,7 +188,8 @@ def _judge_with_file_check(
     """Apply the retention rules, and check that the backups to keep still have all their files.
 
     A backup with missing files is marked as corrupt, and the rules are applied again. This keeps an
-    intact backup from being deleted in its place. Return the updated catalog and the verdicts.
+    intact backup from being deleted in its place. The files are not checked if no backup would be
+    deleted. Return the updated catalog and the verdicts.
     """
     backups = {backup.name: backup for backup in catalog.backups}
     counted: set[str] = set()
