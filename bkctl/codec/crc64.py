@@ -33,7 +33,11 @@ _CACHED = 256 << 10
 
 
 def crc64(data: bytes) -> int:
-    """Return the 64-bit checksum of `data`, using the CRC-64/XZ algorithm."""
+    """Return the 64-bit checksum of `data`, using the CRC-64/XZ algorithm.
+
+    The reflected polynomial is 0xC96C5795D7870F42. The initial value and the final XOR are all
+    ones.
+    """
     return xz(data)
 
 

@@ -128,6 +128,7 @@ class ByteStrings:
         common: I64 | None = None,
         stride: int | None = None,
     ) -> None:
+        """Create a batch. Pass `width`, if it is known, to skip checking for equal lengths."""
         self.data, self.starts, self.lengths, self.common = data, starts, lengths, common
         self.stride = stride
         self.blocks: StoredBlocks | None = None

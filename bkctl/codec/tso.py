@@ -91,9 +91,9 @@ def is_relative_timestamp(text: str) -> bool:
 
 
 def is_in_future(ts: int, now: float) -> bool:
-    """Return whether a TSO is in the future, allowing for a small difference between clocks.
+    """Return whether a TSO is more than five minutes in the future.
 
-    `now` is the current time in Unix seconds.
+    The margin allows for a difference between clocks. `now` is the current time in Unix seconds.
     """
     return physical_ms(ts) > (now + _CLOCKS_DIFFER) * 1000
 

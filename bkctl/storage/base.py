@@ -382,8 +382,9 @@ class Storage(ABC):
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
         """Store one or more local files as objects in the directory `folder`.
 
-        No other writer may use the same names. The local files are moved or deleted. After a
-        failure some files may already be stored, and the call cannot be retried.
+        No other writer may use the same names. As with `save_file`, each object appears atomically,
+        and the local file is moved or deleted. After a failure some files may already be stored,
+        and the call cannot be retried.
         """
         for name, path in files.items():
             self.save_file(f"{folder}/{name}", path)

@@ -55,9 +55,7 @@ class StoredObject:
         return self._read_once(offset, length)
 
     def sha256(self) -> bytes:
-        """Return the object's SHA-256, after reading any part of the object
-        that is still unread.
-        """
+        """Return the object's SHA-256, after reading whatever `stream` has not read yet."""
         self._stream.read_to_end()
         return self._hash.digest()
 

@@ -103,8 +103,9 @@ class StorageSpec(Struct, frozen=True):
     `options` holds the URL's options as sorted (name, value) pairs, with br's names. str() and
     repr() mask secret values. `passed_over` lists the unknown options, which are ignored as in br.
 
-    The caller sets `rate_limit` and `meta_cipher`, which do not come from the URL. `meta_cipher` is
-    the key for backup metadata that br encrypted. Even listing such backups needs it.
+    `rate_limit` and `meta_cipher` do not come from the URL; the caller sets them with
+    msgspec.structs.replace. `meta_cipher` is the key for backup metadata that br encrypted. Even
+    listing such backups needs it.
     """
 
     scheme: str

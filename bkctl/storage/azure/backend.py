@@ -384,10 +384,10 @@ def _tier_option(spec: StorageSpec) -> dict[str, Any]:
 
 
 def _key_options(spec: StorageSpec) -> dict[str, Any]:
-    """Return the Azure request options that carry the storage URL's `encryption-key`, if it has
-    one.
+    """Return the Azure request options that carry the user's encryption key, if there is one.
 
-    Azure needs these options for reads as well as writes.
+    The key comes from the storage URL's `encryption-key` or from $AZURE_ENCRYPTION_KEY. Azure needs
+    these options for reads as well as writes.
     """
     key = (spec.option("encryption-key") or os.environ.get("AZURE_ENCRYPTION_KEY", "")).encode()
     if not key:
@@ -422,7 +422,10 @@ def _to_listing_page(items: Iterable[Any]) -> ListingPage:
 
 
 def _is_folder(blob: Any) -> bool:
-    """Return whether an entry in an Azure blob listing is a directory rather than a file."""
+    """Return whether an Azure blob represents a directory rather than a file.
+
+    `blob` is an entry of a listing or the properties of one blob.
+    """
     return (blob.metadata or {}).get(_FOLDER) == "true"
 
 

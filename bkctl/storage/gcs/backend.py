@@ -246,8 +246,10 @@ class GcsStorage(CloudStorage):
             raise retention_blocks_lock_error(self.url)
 
     def save_files(self, folder: str, files: Mapping[str, Path]) -> None:
-        """Upload local files as new objects in `folder`, without checking whether they already
-        exist.
+        """Upload local files as new objects in `folder`.
+
+        The names are assumed to be unused, which saves one lookup per file. GCS still refuses to
+        overwrite an existing object.
         """
         names = {f"{folder}/{name}" for name in files}
         self._new_names |= names

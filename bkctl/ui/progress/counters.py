@@ -40,7 +40,7 @@ class ProgressCounters:
         self.total, self._approximate_keys = total_ranges, approximate_keys
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
-        """Record that a worker has started to back up a key range."""
+        """Record that a worker has started to process a key range."""
         self.workers[worker] = ActiveRange(backup_range)
 
     def advanced(self, worker: int, kvs: int, plain_bytes: int) -> None:
@@ -61,7 +61,7 @@ class ProgressCounters:
         self._count_finished_keys(self.workers.pop(worker, None))
 
     def range_failed(self, worker: int, backup_range: JobRange) -> None:
-        """Record that the backup of a key range failed, and discard what was counted for it."""
+        """Record that processing a key range failed, and discard what was counted for it."""
         self.failed += 1
         self._count_finished_keys(ActiveRange(backup_range))
         work = self.workers.get(worker)

@@ -14,7 +14,7 @@ from bkctl.ui.terminal import log
 
 
 class JsonListener(PeriodicListener):
-    """A progress listener that logs a backup's progress as JSON events.
+    """A progress listener that logs a command's progress as JSON events.
 
     `clock` returns monotonic seconds.
     """

@@ -17,7 +17,7 @@ _STREAM_ERRORS = (OSError, ValueError)
 
 
 def failure_line(backup_range: JobRange, kind: str, message: str = "") -> str:
-    """Format the line that reports a key range whose backup failed.
+    """Format the line that reports a key range that could not be processed.
 
     The line shows the Region, the start and end keys, the error kind and any error message.
     """

@@ -27,15 +27,15 @@ def make_listener(
     clock: Callable[[], float] = time.monotonic,
     says_why: bool = True,
 ) -> Listener:
-    """Create the object that displays a backup's progress in the given --progress mode.
+    """Create the object that displays a command's progress in the given --progress mode.
 
     The mode is `auto`, `rich`, `plain` or `none`; any other raises UsageError. `auto` selects
     `rich` on a terminal that can move its cursor, and `plain` elsewhere. `stream` defaults to
     stderr.
 
-    If the log format is JSON, progress is logged as JSON too, and `none` omits only the periodic
-    lines. If `says_why` is false, failed key ranges are shown without their error messages. The
-    returned object's methods never raise.
+    If the log format is JSON, progress is logged as JSON too, `none` omits only the periodic lines,
+    and `rich` raises UsageError. If `says_why` is false, failed key ranges are shown without their
+    error messages, which the run reports at its end. The returned object's methods never raise.
     """
     if mode not in ("auto", "rich", "plain", "none"):
         raise UsageError(f"{mode!r} is not a valid --progress mode; use auto, rich, plain or none")

@@ -74,7 +74,10 @@ def describe_window(backup: BackupSummary) -> str:
 
 
 def _time(ts: int) -> str:
-    """Format a TSO as a date and time, leaving out its logical counter."""
+    """Format a TSO as a date and time.
+
+    The logical counter is left out, because the exact TSO is shown next to the time.
+    """
     return format_ts(compose(physical_ms(ts)))
 
 

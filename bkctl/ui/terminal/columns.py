@@ -96,6 +96,7 @@ def key_width(page: Page, others: Sequence[TextColumn]) -> int:
     """Return how wide each of a table's two key columns (start key and end key) may be.
 
     They share the part of the page's width that the table's other columns, `others`, leave free.
+    The result is never less than MIN_KEY_WIDTH.
     """
     taken = sum(column.width + len(_SPACE) for column in others)
     return max(MIN_KEY_WIDTH, (page.width - taken - len(_SPACE)) // 2)
@@ -124,7 +125,7 @@ def _key_column(
 ) -> TextColumn:
     """Build a table column of keys that is at most `width` characters wide.
 
-    Each key is shown twice: in readable form and in hexadecimal.
+    Each key is shown in readable form and, unless the output is redacted, also in hexadecimal.
     """
     lines, below = [], []
     for raw_key in raw_keys:

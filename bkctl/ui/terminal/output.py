@@ -162,11 +162,11 @@ class Page(Struct, frozen=True):
             sys.stdout.write(line)
 
     def bold(self, text: str) -> str:
-        """Mark text to be shown in bold when it is later printed with `line`."""
+        """Return the text styled as bold, to be printed by one of the next calls to `line`."""
         return self._style("\x1b[1m", text)
 
     def dim(self, text: str) -> str:
-        """Mark text to be shown dimmed when it is later printed with `line`."""
+        """Return the text styled as dim, to be printed by one of the next calls to `line`."""
         return self._style("\x1b[2m", text)
 
     def _style(self, begin: str, text: str) -> str:
