@@ -87,8 +87,9 @@ def _from_file(path: Path) -> list[_Rule]:
 
 
 def _parse(text: str, where: str) -> list[_Rule]:
-    """Parse one line of a table filter. Return a list of one rule, or an empty
-    list for a comment.
+    """Parse one line of a table filter into a list of one rule.
+
+    The list is empty for a comment or an empty line.
     """
     if not text or text.startswith("#"):
         return []

@@ -58,8 +58,9 @@ def with_client_safe_comments(statement: str) -> str:
 def _commented(opening: str, sql: str) -> str:
     """Wrap `sql` in an executable SQL comment that starts with `opening`.
 
-    If a quoted name in `sql` contains a comment delimiter, return `sql` unwrapped. Otherwise a
-    server that skips the comment could run the rest of that name as SQL.
+    If a quoted name in `sql` contains a comment delimiter, return `sql` unwrapped. A server that
+    skips the comment could run the rest of that name as SQL; without the comment, it reports a
+    syntax error instead.
     """
     return f"{opening} {_with_safe_strings(sql)} */" if fits_in_comment(sql) else sql
 

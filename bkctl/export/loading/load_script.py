@@ -163,7 +163,7 @@ def _create(table: ExportedTable, file: str) -> str:
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:
-    """Return a command for `load.sh` that runs `commands` only if the user selected `table`.
+    """Return a command for `load.sh` that runs `commands` unless `--table` excludes `table`.
 
     The commands run in order and stop at the first failure.
     """

@@ -98,7 +98,8 @@ class ExportedTables(Struct, frozen=True, dict=True):
         """Return the exported table that receives the keys with the TiDB key prefix `part`.
 
         Return None for an index, or for a table that is not exported. For keys that belong to no
-        TiDB table, return `self.pairs`, the extra table of key-value pairs.
+        TiDB table, and for all keys if the source has no schemas, return `self.pairs`. That is the
+        extra table of key-value pairs, or None if they are not exported.
         """
         if part is None or part.table_id < 0 or not self.has_schemas:
             return self.pairs  # a non-TiDB key such as tee_time_r7 only looks like a row key

@@ -158,11 +158,11 @@ class Destination:
         return self.storage.read(self._named(name)).decode(errors="replace")
 
     def finish(self, metadata: str, named: Iterable[str]) -> None:
-        """Mark the export as complete by writing its `metadata` file, and delete its temporary
-        files.
+        """Mark the export as complete by writing its `metadata` file.
 
-        `named` lists the files that belong to the export. Raise StorageError if one of them is
-        missing, or if another run has taken over the directory's lock.
+        `named` lists the files to keep; work files and any other files in the directory are
+        deleted. Raise StorageError if a named file is missing, or if another run has taken over the
+        directory's lock.
         """
         if self.storage.discards:
             return

@@ -250,7 +250,10 @@ def export_raw(
     saver: Saver,
     advance: Callable[[int, int], None],
 ) -> list[PendingFile]:
-    """Write the RawKV data of one key range to export files, and return these files."""
+    """Write the RawKV data of one key range to export files, and return these files.
+
+    Errors from writing the files or from the progress callback `advance` are passed on.
+    """
     files = RowFiles(task, number, brange, saver)
     bounds = brange.data_start_key, brange.data_end_key
     scanner = RawScanner(database, task.family, *bounds, task.raw_layout)
@@ -302,8 +305,9 @@ def _is_of(raw_key: bytes, table_id: int) -> bool:
 def are_schemas(raw_keys: ByteStrings) -> Mask:
     """Return a boolean array that marks which of `raw_keys` hold TiDB's schema metadata.
 
-    Such keys start with `m`, followed by an encoded name. An application key that merely starts
-    with `m`, such as `metrics/1`, is not marked.
+    Such keys start with `m`, followed by a name in groups of eight bytes, each with a marker byte
+    (F7 to FF) after it. An application key that merely starts with `m`, such as `metrics/1`, is not
+    marked.
     """
     found = np.zeros(len(raw_keys), np.bool_)
     long = np.flatnonzero(raw_keys.lengths > _MARK)

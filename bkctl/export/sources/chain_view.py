@@ -88,7 +88,10 @@ class ChainColumns(ColumnScan):
 
 
 def _without_ts(data_key: bytes) -> bytes:
-    """Return a data key without its MVCC timestamp suffix, if it has one."""
+    """Return a data key without its MVCC timestamp suffix, if it has one.
+
+    Scans of a backup start at such a key, because backup files are split at user keys.
+    """
     is_versioned = len(data_key[1:]) % _GROUP == TS_SIZE
     return data_key[:-TS_SIZE] if is_versioned else data_key
 

@@ -154,8 +154,9 @@ def chain_contents(
     store_id: int | None = None,
     cipher: Cipher | None = None,
 ) -> Iterator[ChainContents]:
-    """Open a backup and the backups it depends on, and yield the tables and key
-    ranges to export.
+    """Open a backup chain, and yield the tables and key ranges to export.
+
+    `name`, `at` and `store_id` select the chain, as they do for `open_chain`.
     """
     with open_storage(spec) as storage:
         check_apart_from_backups(request.to, spec, storage)

@@ -129,8 +129,8 @@ class StoreContents:
     ) -> RunResult:
         """Export the unfinished key ranges from the stores.
 
-        When exporting as of the current time, raise BkctlError if the stores have commits that are
-        later than this machine's clock.
+        When exporting stopped stores as of the current time, raise BkctlError if they have commits
+        that are later than this machine's clock.
         """
         result = run_plan(self._job, self._read, claimed, context, specify)
         if self._is_now and not result.cancelled:
@@ -213,10 +213,11 @@ def store_contents(
 
 
 def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
-    """Check that the stores hold the requested kind of data, RawKV or transactional.
+    """Check the requested kind of data, RawKV or transactional, against the stores' files.
 
-    Yield a warning if they also hold the other kind. Raise UsageError if they have only RawKV data
-    and `--raw` is not set.
+    Yield a warning if a RawKV export would include transactional values (API V1), or if a
+    transactional export may omit RawKV data (API V2). Raise UsageError if the stores have only
+    RawKV data and `--raw` is not set.
     """
     files = [file for source in stores.sources for file in source.live_files()]
     has_transactions = any(

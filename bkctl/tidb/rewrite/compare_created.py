@@ -66,9 +66,9 @@ def differences(old: Table, new: Table) -> Iterator[str]:
 
 
 def losses(old: Table, new: Table) -> Iterator[str]:
-    """Yield the options that the backed-up table `old` has but the re-created table `new` lacks.
+    """Yield the options of the backed-up table `old` that are missing or different in `new`.
 
-    Only options that do not affect the stored rows are compared.
+    `new` is the re-created table. Only options that do not affect the stored rows are compared.
     """
     for attribute, name in _OPTIONS.items():
         if getattr(old, attribute) != getattr(new, attribute):

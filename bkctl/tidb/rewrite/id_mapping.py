@@ -122,7 +122,8 @@ def _row_ids(old: Table, new: Table, ids: dict[int, int]) -> Callable[[bytes], b
 def _needs_fill(column: Column, created: Column) -> bool:
     """Return whether the column's old default must be written into rows that do not store it.
 
-    This is necessary if the new table would show a different default for these rows.
+    This is the case if the old or the re-created column has a default for such rows, because the
+    new table could otherwise show a different value.
     """
     defaults = (column.origin_default, column.origin_default_bit)
     return (

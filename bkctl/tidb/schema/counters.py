@@ -84,7 +84,7 @@ def decode_next_value(stored: int, is_unsigned: bool) -> int:
 
 
 def _next_value(stored: Sequence[int], is_unsigned: bool) -> int:
-    """Return the next ID that a counter such as AUTO_INCREMENT will allocate.
+    """Return the next ID of a counter such as AUTO_INCREMENT, as a signed 64-bit integer.
 
     `stored` has the last allocated ID from each stored copy of the counter, and the highest is
     used. An exhausted counter stays at its limit.

@@ -298,7 +298,7 @@ def _charset(table: Table, kind: FieldType) -> str:
 def _for_mysql(charset: str) -> str:
     """Hide a character set or collation clause from MariaDB if MariaDB does not support it.
 
-    The clause is wrapped in a comment that MySQL 8 executes.
+    Such a clause is wrapped in a comment that TiDB and MySQL 8 execute.
     """
     return f"/*!80000 {charset} */" if _ONLY_IN_MYSQL.search(charset) else charset
 

@@ -26,7 +26,8 @@ class _Meaning(Struct, frozen=True):
     """One way to interpret a key that the user wrote with a table name, such as `shop.orders_r7`.
 
     `id` is the table or partition ID, and `rest` is the text after the name. `written` is the key
-    with numeric IDs in place of names. `raw_key` is the encoded key, or None if the key is invalid.
+    with numeric IDs in place of names. `raw_key` is the raw user key, or None if the key is
+    invalid.
     """
 
     table: TableInfo

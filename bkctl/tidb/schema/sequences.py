@@ -27,8 +27,9 @@ def last_value(table: Table) -> int:
 
 
 def restart_statements(table: Table, name: str) -> list[str]:
-    """Return the SQL that makes the re-created sequence `name` continue where
-    the original stopped.
+    """Return the SQL that makes a sequence re-created in TiDB continue where the original stopped.
+
+    `name` is the quoted name of the new sequence.
     """
     assert table.sequence is not None
     sequence, last = table.sequence, last_value(table)

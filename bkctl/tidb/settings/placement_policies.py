@@ -32,8 +32,9 @@ _CONSTRAINT = re.compile(r"([+-])([^=]+)=([^=]+)")
 
 
 class UnsupportedPolicyError(ValueError):
-    """An error raised when bkctl cannot reliably convert a placement policy to
-    PD placement rules.
+    """An error raised when bkctl cannot reliably convert a placement policy to PD's rules.
+
+    The message gives the reason.
     """
 
 

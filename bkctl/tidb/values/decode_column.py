@@ -109,6 +109,7 @@ def unsigned(values: ByteStrings) -> U64:
 
 
 def _shifted(values: ByteStrings) -> U64:
+    """Load each little-endian integer into the highest bytes of a 64-bit word."""
     if (is_long := values.lengths > 8).any():
         raise DamagedRowError(int(is_long.argmax()), "an integer value is longer than 8 bytes")
     read = gather(values.data, values.starts, 8).view("<u8").ravel()

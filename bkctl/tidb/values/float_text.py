@@ -23,7 +23,11 @@ _POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
 
 
 def plain_texts(numbers: Reals) -> ByteStrings:
-    """Format an array of FLOAT or DOUBLE values as decimal text without exponents."""
+    """Format an array of floats as decimal text without exponents.
+
+    A float32 array is formatted with the precision of FLOAT, and a float64 array with that of
+    DOUBLE.
+    """
     shown, others = _short_texts(numbers)
     return _replaced(shown, others, map(positional, _written(numbers[others])))
 
@@ -69,7 +73,8 @@ def _replaced(shown: ByteStrings, places: I64, texts: Iterable[str]) -> ByteStri
 def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
     """Format the floats that need only a few digits, as a fast path.
 
-    Return their texts, and the indexes of the floats that still need formatting.
+    Return a text for every float, and the indexes of the floats that need more digits. The caller
+    must replace the texts at these indexes.
     """
     whole, places = _short_decimals(np.abs(numbers))
     others = np.flatnonzero(places < 0)

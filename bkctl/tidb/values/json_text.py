@@ -130,7 +130,8 @@ class _Document:
     def typed_values(self) -> Iterator[TypedValue]:
         """Yield the dates, times and binary strings in the JSON document.
 
-        Call `text()` first, which validates the document.
+        The document must already have been validated by `text()`. Use a separate instance for that,
+        because both methods count against the limit on bytes read.
         """
         data = self._data
         pending = [("$", data[0], 1)]

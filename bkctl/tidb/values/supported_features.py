@@ -163,7 +163,10 @@ def _find_unknown(document: Mapping[str, object], layout: _Layout, path: str) ->
 
 
 def _is_set(value: object) -> bool:
-    """Return whether a JSON field is set, that is, not null, false, zero or empty."""
+    """Return whether a JSON field is set, that is, not null, false, zero or empty.
+
+    An object counts as set only if one of its fields is set.
+    """
     if isinstance(value, dict):
         return any(map(_is_set, value.values()))
     return bool(value)
