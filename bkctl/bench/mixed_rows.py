@@ -39,7 +39,7 @@ def _integer(number: int) -> bytes:
 def values(rows: U64, per_table: int, usual: int, rng: np.random.Generator) -> list[bytes]:
     """Generate the values of the benchmark rows.
 
-    An index entry gets one byte. A table row gets between 1 and `2 * usual` bytes.
+    An index entry gets one byte. A table row gets between 1 and `2 * usual - 1` bytes.
     """
     lengths = rng.integers(1, 2 * usual, len(rows))
     lengths[rows % np.uint64(per_table) < per_table // 2] = 1

@@ -295,7 +295,8 @@ class _Scores:
 def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[Path]:
     """Create the benchmark's temporary directory, and remove it on exit.
 
-    Signals are deferred during the removal, so that they cannot interrupt it.
+    If `request.keep` is set, generated stores are kept. Termination signals are ignored during the
+    removal, so that they cannot interrupt it.
     """
     try:
         path = Path(tempfile.mkdtemp(prefix=_FOLDER, dir=request.work_dir)).absolute()

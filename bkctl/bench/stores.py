@@ -221,9 +221,10 @@ def _records(
 def _mixed_records(
     kind: StoreKind, rows: U64, per_table: int, rng: np.random.Generator
 ) -> Iterator[_Records]:
-    """Generate put records whose keys and values vary in length, in key order.
+    """Generate put records whose keys and values vary in length.
 
-    Yield tuples of RocksDB level, column family, keys, values and commit timestamps.
+    Yield tuples of RocksDB level, column family, sorted keys, values and commit timestamps. The
+    timestamps are None for the default column family.
     """
     row, commit_ts = _versions(kind, len(rows), rng)
     start_ts = commit_ts - np.uint64(1)
@@ -248,7 +249,7 @@ def _mixed_records(
 
 
 def _versions(kind: StoreKind, count: int, rng: np.random.Generator) -> tuple[I64, U64]:
-    """Generate the MVCC versions of `count` rows, and return their row indexes and timestamps.
+    """Generate MVCC versions of `count` rows, and return their row indexes and commit timestamps.
 
     The versions of each row are ordered newest first.
     """

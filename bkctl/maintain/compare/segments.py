@@ -106,10 +106,10 @@ class SnapshotSpec(Struct, frozen=True):
 def split_into_segments(
     planned: Sequence[_KeyBounds], files: Sequence[BackupFile], families: Sequence[str]
 ) -> list[ComparedRange]:
-    """Split the key space at the boundaries of the `planned` ranges and of the backup files.
+    """Split the `planned` ranges and the backup files' ranges at all of their boundaries.
 
-    The resulting ranges of raw user keys are in key order. Each has at most one file per column
-    family.
+    The resulting ranges of raw user keys are in key order, and omit keys that are neither planned
+    nor in a file. Each range has at most one file per column family.
     """
     covered = (file.keys for file in files if file.cf in families)
     spans = [*planned, *((keys.start_key, keys.end_key) for keys in covered)]

@@ -214,7 +214,7 @@ class FileFetcher:
         return FetchMethod.FETCHED
 
     def _take_kept(self, local_files: LocalFileCache, file: BackupFile, path: Path) -> bool:
-        """Try to reuse a backup file from an earlier restore, and return True on success."""
+        """Link a matching file from an earlier restore to `path`, and return True on success."""
         if local_files.take(file.sha256, path):
             if self._hash_file(path, self._decrypting(file)) == file.sha256:
                 return True

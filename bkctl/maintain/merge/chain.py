@@ -76,7 +76,7 @@ class MergeChain(Struct, frozen=True):
 
     @property
     def is_raw(self) -> bool:
-        """Whether the backup chain contains RawKV data rather than transactional data."""
+        """Whether the backup chain contains RawKV data. If so, `family` is its column family."""
         return bool(self.family)
 
     @property
@@ -117,7 +117,8 @@ def read_chain(
     """Load the backup chain that ends with the backup `name`, and plan how to merge it.
 
     The default name is `latest`, and `store_id` limits it to one store. `cipher` decrypts encrypted
-    files. If the chain has gaps, `allow_gaps` permits merging its complete key ranges.
+    files. If the chain has gaps, `allow_gaps` permits merging its complete key ranges. A single
+    full backup is accepted as a chain of one.
 
     Corruption is returned as findings. Raise UsageError if the chain cannot be merged, and
     StorageError if the storage fails.

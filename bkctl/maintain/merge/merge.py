@@ -122,9 +122,9 @@ def merge(
 ) -> MergeResult:
     """Merge a backup chain into one full backup, using the worker processes of `pool`.
 
-    The new backup is finalized only if every key range succeeds. A corrupt file fails the ranges
-    that need it, and the result's report lists them. A chain with only one backup, or with corrupt
-    metadata, is not merged.
+    The new backup is finalized only if every key range succeeds. A corrupt file fails all ranges of
+    each batch that needs it, and the result's report lists them. A chain with only one backup, or
+    with corrupt metadata, is not merged.
 
     The repository lock is held throughout, and `notify` receives messages about it. Raise
     UsageError before any work starts, RepositoryLockedError if another run is writing, and
@@ -252,11 +252,12 @@ def _chain_hash(chain: MergeChain) -> str:
 def _work_directories(
     request: MergeRequest, storage: Storage, name: str
 ) -> Iterator[tuple[Path, Path]]:
-    """Create a merge's directories for output files and temporary stores, and remove them on exit.
+    """Yield a merge's directories for output files and temporary stores, and remove them on exit.
 
-    If the repository is local, both are inside it, so that backup files can be hard-linked.
-    Temporary stores of encrypted backups are kept outside it, because they hold plaintext. A
-    directory that a killed run left outside the repository is removed first.
+    If the repository is local, both are inside it, so that backup files can be hard-linked. The
+    temporary stores are kept outside it if `request.work_dir` is set, or if the backups are
+    encrypted, because the stores hold plaintext. A directory that a killed run left outside the
+    repository is removed first.
     """
     staging = storage.staging_dir(name)
     if staging is not None and request.work_dir is None and request.cipher is None:

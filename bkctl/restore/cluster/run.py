@@ -388,7 +388,8 @@ class _ClusterRestore:
 def _batches(files: Iterable[PlannedFile], size: int) -> Iterator[Sequence[PlannedFile]]:
     """Group the SST files into batches of up to `size` files, in the order of ingestion.
 
-    All files of a batch belong to the same backup and the same column family.
+    All files of a batch belong to the same backup and the same column family. Each batch must be
+    ingested before the next one starts, to preserve the order between them.
     """
 
     def group(planned: PlannedFile) -> tuple[str, str]:

@@ -86,10 +86,12 @@ def put_back(
 ) -> AsNewResult:
     """Reset the requested keys in the cluster to their state in the backup.
 
-    With `dry_run`, only count the differences. UsageError means that the request was refused.
-
-    If ClusterError is raised, a restore that fits in one transaction has changed nothing. A larger
+    With `dry_run`, only count the differences. UsageError is raised before anything is changed. If
+    ClusterError is raised, a restore that fits in one transaction has changed nothing. A larger
     restore keeps the keys written so far, and continues when it is run again.
+
+    With API V2, the key ranges in `Layout.modes` are restored one after the other, and an error in
+    one does not undo the earlier ones.
     """
     started_at, what = time.monotonic(), request.what
     with ExitStack() as stack:
@@ -190,6 +192,7 @@ class _OverwriteRun:
         return max([self._write(part) for part in self._parts()], default=0)
 
     def _parts(self) -> Iterator[_Part]:
+        """Yield the keys to restore, grouped by the API version that their requests need."""
         layout = self._layout
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):

@@ -224,7 +224,8 @@ class NewTables:
     def finish(self, checked: Sequence[ChosenTable]) -> None:
         """Give the `checked` tables their final names, add foreign keys, and create the views.
 
-        After this call, `drop` removes only the tables that still have temporary names.
+        After this call, `drop` no longer removes the renamed tables, the sequences or their
+        databases.
         """
         if checked:
             renames = ", ".join(

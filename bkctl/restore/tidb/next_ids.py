@@ -20,10 +20,10 @@ from bkctl.tikv.sql import SqlClient, StatementRejectedError
 
 
 def with_ids_in_use(sql: SqlClient, name: str, table: Table) -> Table:
-    """Return the table definition with its ID counters raised above every ID in the restored rows.
+    """Return the table definition with its ID counters raised above the IDs in the restored rows.
 
     The counters are the next AUTO_INCREMENT value and the next row ID. The highest IDs in use are
-    queried from the restored table `name`.
+    queried from the restored table `name`. Row IDs with shard bits are ignored.
     """
     column = table.auto_increment_column
     limit = MAX_UNSIGNED if column is not None and column.has(UNSIGNED) else MAX_SIGNED
@@ -88,7 +88,7 @@ def _next_ids(table: Table) -> tuple[int, int]:
 
 
 def _raise_row_ids(sql: SqlClient, name: str, table: Table, next_row_id: int) -> None:
-    """Advance a table's hidden row ID counter, if it is separate from the AUTO_INCREMENT counter.
+    """Advance the hidden row ID counter of a table that keeps it separate from AUTO_INCREMENT.
 
     This inserts a row with a high row ID and rolls it back. TiDB keeps the advanced counter.
     """

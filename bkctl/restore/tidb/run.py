@@ -198,7 +198,7 @@ class _TableRestore:
         self._tables.check_absent()
 
     def _check_any_remains(self) -> None:
-        """Raise UsageError if none of the selected tables can be restored."""
+        """Raise UsageError, with each table's reason, if no selected table can be restored."""
         if self._tables.left_out and not self._tables.remaining:
             reasons = self._tables.left_out.items()
             raise UsageError(
@@ -222,9 +222,10 @@ class _TableRestore:
                     )
 
     def _check_collations(self) -> None:
-        """Raise UsageError unless the backup and the cluster use the same collation framework.
+        """Raise UsageError if the backup and the cluster use different collation frameworks.
 
-        TiDB's new collations change how keys are encoded.
+        TiDB's new collations change how keys are encoded. The check passes if the backup's setting
+        is unknown.
         """
         recorded = self._meta.tables.new_collations if self._meta.tables else ""
         in_backup = recorded.lower() == "true" if recorded else new_collations(self._schemas)

@@ -111,7 +111,7 @@ def choose_tables(
 
 
 def _with_new_names(table: Table, names: Mapping[TableName, TableName]) -> Table:
-    """Update the names in a view's query or a table's column defaults, and return the definition.
+    """Return a copy of the definition with new names in its view query or column defaults.
 
     This keeps references valid when the restore renames tables or sequences.
     """
