@@ -254,7 +254,10 @@ def _last_sound(log: Path) -> int:
 
 def test_what_is_sealed_is_closed(taken: Fleet) -> None:
     sealed(taken)
-    for done, what in ((taken.seal(), "is already a complete backup"), (taken.part(FIRST), "is already sealed")):
+    for done, what in (
+        (taken.seal(), "is already a complete backup"),
+        (taken.part(FIRST), "is already sealed"),
+    ):
         assert done.code == 2
         assert what in done.stderr
 
