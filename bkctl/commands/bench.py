@@ -60,9 +60,9 @@ Stores = Annotated[
         "--store",
         metavar="KIND,...",
         help=(
-            "Kinds of test store to benchmark, separated by commas. Choices: short, long, "
-            "cold, cold-long, versions, mixed, regions, raw, own. Default: own (the store in "
-            "--db) with --db, otherwise all others."
+            "Kinds of generated store to benchmark, separated by commas: short, long, cold, "
+            "cold-long, versions, mixed, regions or raw. The kind 'own' is the store in --db. "
+            "Default: 'own' if --db is set, otherwise all generated stores."
         ),
     ),
 ]

@@ -176,18 +176,20 @@ def open_source(
     is_cancelled: Callable[[], bool],
     follows: Readers | None = None,
 ) -> RemoteSource:
-    """Start an agent on a Dask worker, snapshot the store, and return it as a RemoteSource.
+    """Take a store snapshot on a Dask worker, and return a RemoteSource that reads it.
 
-    With `follows`, bring the snapshot to the same state as that store's first agent. Raise
-    UsageError if the cluster file has no path for this worker, or if the store's state differs.
+    The snapshot is held by an agent, a bkctl process that this function starts on the worker.
+    `follows` holds the workers that already read the same store; the new snapshot must then have
+    the same data as theirs. Raises UsageError if it does not, or if the cluster file has no path
+    for this worker.
     """
     about = scheduler.ask_about(worker)
     own = store.options_on(options, worker.name, worker.host, about.host)
     if own is None:
         raise UsageError(
-            f"the --cluster file has no path of store {store.id} for Dask worker {worker} on "
-            f"{about.host}; add one, or start that worker without the resource "
-            f"{RESOURCE}{store.id}"
+            f"the --cluster file lists no data directory of store {store.id} for Dask worker "
+            f"{worker} on {about.host}. Add the path, or remove {RESOURCE}{store.id} from that "
+            "worker's --resources"
         )
     agent = RemoteAgent(scheduler, worker, about, store.id, is_cancelled)
     try:

@@ -33,9 +33,9 @@ def check_untracked_ssts(source: Source) -> None:
 
 
 def _lost_records(path: Path, source: Source) -> str:
-    """Describe the records of an untracked SST file that are missing from the store.
+    """Describe data that exists only in an SST file that the store's MANIFEST does not list.
 
-    Return "" if no record is known to be missing, or if the file cannot be read.
+    Returns "" if the file shows no sign of lost data, or if it cannot be read.
     """
     trailers: list[int] = []
     try:

@@ -144,9 +144,10 @@ def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterat
 
 
 def _join_under_digest(members: tuple[BackupRange, ...], content: Content) -> Iterable[BackupRange]:
-    """Merge adjacent key ranges into one, to compare it with the base backup's digest `content`.
+    """Merge adjacent key ranges for which the base backup recorded a single content digest.
 
-    If the ranges are read from different replica states, return them unchanged.
+    A digest can be compared only with all of its keys at once. Ranges that are read at different
+    Raft log positions cannot be merged, and are returned unchanged.
     """
     first = members[0]
     if len(members) == 1:

@@ -219,7 +219,10 @@ class _StateFiles:
         try:
             return self.folder.read_state(self.store_id)
         except CorruptionError as e:
-            self._notify(f"{e}; the store's state will be recorded again")
+            self._notify(
+                f"{e}; this run replaces the store's unreadable state file in the backup, so "
+                "no action is needed"
+            )
             return None
 
     def others(self) -> Sequence[PartState]:

@@ -333,7 +333,10 @@ class _Sealing:
         return with_statistics(report, gathered.result)
 
     def _covered(self, quorum: Quorum, plan: Plan, cover: Cover) -> tuple[CoveredKeys, ...]:
-        """Return the covered key ranges, each with the recovery point that its store reported."""
+        """Return the key ranges in the backup, each with the time up to which its data is complete.
+
+        The time comes from the report of the store that backed up the range.
+        """
         recovery_points = [(self._settings.end_ts, ALL_KEYS)]
         wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]
         views = by_view(wanted, len(quorum.states))

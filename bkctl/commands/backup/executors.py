@@ -42,8 +42,9 @@ class Executors(OptionGroup, frozen=True):
             "--cluster",
             metavar="FILE",
             help=(
-                "TOML file that lists each store's ID and path, for --executor dask://. A "
-                "store is read by the Dask workers that have the resource store-ID."
+                "TOML file that lists each store's ID and data directory, for a backup on Dask "
+                "workers (--executor). For example, store 1 is read by workers started with "
+                "--resources store-1=2."
             ),
         ),
     ] = None

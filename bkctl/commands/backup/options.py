@@ -129,8 +129,8 @@ class Parts(OptionGroup, frozen=True):
             "--wait",
             metavar="SPAN",
             help=(
-                "With --part, how long to wait for the other stores' backups that this one "
-                "depends on, such as 30m."
+                "With --part, how long to wait for the backups on the other machines, so that "
+                "they agree on which store reads each Region, such as 30m."
             ),
         ),
     ] = None
@@ -169,8 +169,8 @@ Schemas = Annotated[
     option(
         "--schemas/--no-schemas",
         help=(
-            "Include TiDB table schemas in the backup metadata, as br restore full, db and "
-            "table require. Default: on if the store has TiDB tables."
+            "Include TiDB table schemas in the backup metadata, which br needs to restore "
+            "databases and tables. Default: on if the store has TiDB tables."
         ),
     ),
 ]

@@ -92,7 +92,8 @@ ReadAll = Annotated[
     option(
         "--read-all",
         help=(
-            "In an incremental backup, also read SST files that have no commits in its time range."
+            "Make an incremental backup read all of the store's SST files. By default, it skips "
+            "files whose commit timestamps show that they contain no changes."
         ),
     ),
 ]

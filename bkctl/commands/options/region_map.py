@@ -21,8 +21,8 @@ RegionMapFrom = Annotated[
         "--region-map",
         metavar="FILE|pd|store|none",
         help=(
-            "Where to get the list of Regions. FILE is PD's JSON output, pd asks --pd, store "
-            "uses the store's own records, and none treats all keys as one Region."
+            "Where to get the list of Regions: a JSON file exported from PD, 'pd' (query --pd), "
+            "'store' (the store's own records), or 'none' (treat all keys as one Region)."
         ),
     ),
 ]

@@ -146,9 +146,8 @@ AssumeDropped = Annotated[
     options.option(
         "--assume-dropped",
         help=(
-            "Allow pruning a br backup that has tables missing from newer br backups. A "
-            "table is assumed to have been dropped if a newer backup has its database but "
-            "not the table."
+            "Treat a table as dropped if a newer br backup has its database but not the table. "
+            "Older br backups are then not kept only because they contain that table."
         ),
     ),
 ]

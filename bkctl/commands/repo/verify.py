@@ -139,7 +139,10 @@ GcSafePoint = Annotated[
         "--gc-safe-point",
         metavar="TS",
         parser=options.parse_ts,
-        help="GC safe point of the store in --against (default: fetched from --pd).",
+        help=(
+            "The cluster's GC safe point, for a comparison with --against. The store may no "
+            "longer have versions older than this. Default: fetched from --pd."
+        ),
     ),
 ]
 

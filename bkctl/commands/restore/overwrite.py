@@ -23,8 +23,8 @@ AsNew = Annotated[
     option(
         "--as-new",
         help=(
-            "With --pd, reset existing data to the backup's state, deleting keys added since. "
-            "Writes use a new commit timestamp."
+            "With --pd, reset data in the running cluster to the backup's state. Rows are "
+            "written as new commits, and keys added since the backup are deleted."
         ),
     ),
 ]

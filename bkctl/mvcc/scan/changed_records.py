@@ -76,9 +76,10 @@ class ChangedRecords:
         self._form = form
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        """Return the next changed keys and records, or None at the end.
+        """Return the next keys that changed since the base backup, with their records.
 
-        Raise NoBaseError if the chain cannot serve as a base, and the errors of the store's scan.
+        Returns None at the end. Raises NoBaseError if the base backup cannot be compared with the
+        store. Errors from reading the store propagate.
         """
         found: list[tuple[bytes, bytes]] = []
         while len(found) < MIN_BATCH_RECORDS:

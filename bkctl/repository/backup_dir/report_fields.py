@@ -45,14 +45,14 @@ def _time(text: object) -> float:
         # Some times near the limits of the calendar cannot be represented in UTC.
         return datetime.fromtimestamp(time.timestamp(), timezone.utc).timestamp()
     except (OverflowError, OSError):
-        raise ValueError("a time in the report is out of range") from None
+        raise ValueError("the backup's report.json has a date that is out of range") from None
 
 
 def _sized(text: str, *sizes: int) -> bytes:
     digits = bytes.fromhex(text)
     if len(digits) not in sizes:
         raise ValueError(
-            f"a hash or checksum in the report has an unexpected length of {len(digits)} bytes"
+            f"the backup's report.json has a checksum of the wrong length ({len(digits)} bytes)"
         )
     return digits
 

@@ -203,7 +203,8 @@ def decode_meta(data: bytes, source: str, read_object: ObjectReader | None = Non
         assert read_object is not None
         if iv:
             raise CorruptionError(
-                f"{source}: the backup metadata's index object {name} is encrypted"
+                f"{source}: cannot read the backup metadata without a key, because its file "
+                f"{name} is encrypted"
             )
         return nullcontext(StoredObject.of_bytes(read_object(name)))
 

@@ -119,7 +119,11 @@ def conditional(marker: str, text: str) -> str:
 
 
 def _name_at(names: Sequence[str], number: int, what: str, first: int = 0) -> str:
-    """Return the name for one of TiDB's enumerated values; raise UsageError for an unknown one."""
+    """Return the SQL keyword for a value of a TiDB enum whose values start at `first`.
+
+    `names` lists the keywords in order. For an unknown value, raises a UsageError that names the
+    enum as `what`.
+    """
     if not first <= number < first + len(names):
         raise UsageError(
             f"the table's definition has the unknown {what} {number}, which bkctl cannot "
