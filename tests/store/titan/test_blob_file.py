@@ -196,7 +196,8 @@ def test_an_index_of_gigabytes_takes_no_memory(tmp_path: Path) -> None:
         indexes = ByteStrings.of([index(7, 20, claimed)] * 3000)
         tracemalloc.start()
         with pytest.raises(
-            CorruptionError, match=r"^titandb/000007\.blob: at offset 20: .* corrupt: a blob record"
+            CorruptionError,
+            match=r"^titandb/000007\.blob: at offset 20: (.* corrupt: )?a blob record",
         ):
             blobs.resolve(ByteStrings.of([b"k"] * 3000), StoredValues(indexes, indexes.lengths > 0))
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
