@@ -38,11 +38,11 @@ def change_peer(replica: Replica, request: _Admin) -> None:
         elif known.role == metapb_pb2.Learner and known.id == peer.id:
             known.role = metapb_pb2.Voter
         else:
-            raise RejectedError("the command adds a peer that already exists")
+            raise RejectedError("the Raft command adds a peer that already exists")
     elif change.change_type == eraftpb_pb2.RemoveNode:
         _remove(region, known, peer)
     elif known is not None:
-        raise RejectedError("the command adds a learner on a store that already has a peer")
+        raise RejectedError("the Raft command adds a learner on a store that already has a peer")
     else:
         region.peers.add().CopyFrom(peer)
     replica.become(region, _state_after_peer_change(replica, region))
@@ -65,7 +65,7 @@ def change_peer_v2(replica: Replica, request: _Admin) -> None:
         left = [peer for peer in region.peers if peer.role in _JOINT]
         if not left:
             raise ContradictionError(
-                "the command leaves a joint state (Raft joint consensus), but the Region is "
+                "the Raft command leaves a joint state (Raft joint consensus), but the Region is "
                 "not in one"
             )
         for peer in left:
@@ -82,14 +82,16 @@ def _change_one(
     known = _find_peer(region, peer.store_id)
     if known is not None and known.role in _JOINT:
         raise ContradictionError(
-            "the command changes peers while an earlier membership change of the Region is "
+            "the Raft command changes peers while an earlier membership change of the Region is "
             "unfinished"
         )
     incoming = metapb_pb2.IncomingVoter if enters_joint else metapb_pb2.Voter
     demoting = metapb_pb2.DemotingVoter if enters_joint else metapb_pb2.Learner
     if kind == eraftpb_pb2.RemoveNode:
         if known is not None and enters_joint and known.role == metapb_pb2.Voter:
-            raise RejectedError("the command removes a voter directly while entering a joint state")
+            raise RejectedError(
+                "the Raft command removes a voter directly while entering a joint state"
+            )
         _remove(region, known, peer)
         return
     wanted = metapb_pb2.Voter if kind == eraftpb_pb2.AddNode else metapb_pb2.Learner
@@ -98,7 +100,7 @@ def _change_one(
         added.CopyFrom(peer)
         added.role = incoming if wanted == metapb_pb2.Voter else metapb_pb2.Learner
     elif known.id != peer.id or known.role == wanted or known.is_witness != peer.is_witness:
-        raise RejectedError("the command adds a peer that already exists")
+        raise RejectedError("the Raft command adds a peer that already exists")
     else:
         known.role = incoming if wanted == metapb_pb2.Voter else demoting
 
@@ -107,7 +109,7 @@ def _remove(
     region: metapb_pb2.Region, known: metapb_pb2.Peer | None, peer: metapb_pb2.Peer
 ) -> None:
     if known is None or known != peer:
-        raise RejectedError("the command removes a peer that does not exist")
+        raise RejectedError("the Raft command removes a peer that does not exist")
     region.peers.remove(known)
 
 
@@ -180,7 +182,7 @@ def prepare_merge(replica: Replica, request: _Admin, index: int) -> None:
     prepare = request.prepare_merge
     if prepare.min_index <= replica.apply_state.truncated_state.index:
         raise ContradictionError(
-            "the command starts a Region merge that needs Raft log entries that are already "
+            "the Raft command starts a Region merge that needs Raft log entries that are already "
             "compacted"
         )
     region = copy_region(replica.region)
@@ -200,7 +202,8 @@ def commit_merge(
     expected_source = merge.source
     if source.state != MERGING or source.region != expected_source:
         raise ContradictionError(
-            f"the command merges Region {expected_source.id}, which is not ready for the merge on "
+            f"the Raft command merges Region {expected_source.id}, which is not ready for the "
+            "merge on "
             "this store"
         )
     region = copy_region(replica.region)
@@ -223,7 +226,7 @@ def rollback_merge(replica: Replica, request: _Admin) -> None:
     merge_state = replica.merge_state
     commit_index = request.rollback_merge.commit
     if replica.state != MERGING or merge_state is None or merge_state.commit != commit_index:
-        raise ContradictionError("the command rolls back a merge that the Region is not in")
+        raise ContradictionError("the Raft command rolls back a merge that the Region is not in")
     region = copy_region(replica.region)
     _bump_epoch(region, version=1)
     replica.become(region)
@@ -276,13 +279,13 @@ def compact_log(replica: Replica, request: _Admin) -> None:
 
 def _require(request: _Admin, field: str) -> None:
     if not request.HasField(field):
-        raise ContradictionError(f"the command has no {field} field, which its type requires")
+        raise ContradictionError(f"the Raft command has no {field} field, which its type requires")
 
 
 def _bump_epoch(region: metapb_pb2.Region, version: int = 0, conf_ver: int = 0) -> None:
     """Increase a Region's epoch; raise ContradictionError if it overflows 64 bits."""
     epoch = region.region_epoch
     if epoch.version + version > _MAX or epoch.conf_ver + conf_ver > _MAX:
-        raise ContradictionError("the command makes the Region's epoch overflow 64 bits")
+        raise ContradictionError("the Raft command makes the Region's epoch overflow 64 bits")
     epoch.version += version
     epoch.conf_ver += conf_ver

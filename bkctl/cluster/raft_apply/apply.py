@@ -292,7 +292,8 @@ class Applier:
                 replica,
                 entry,
                 (
-                    f"the command merges Region {source_id}, which waits for this Region in turn, "
+                    f"the Raft command merges Region {source_id}, which waits for this Region "
+                    "in turn, "
                     "so neither merge can finish"
                 ),
             )
@@ -304,7 +305,8 @@ class Applier:
                         _entry_error(
                             replica,
                             entry,
-                            f"the command merges Region {source_id}, which is not on this store",
+                            f"the Raft command merges Region {source_id}, which is not on "
+                            "this store",
                         )
                     )
                 )

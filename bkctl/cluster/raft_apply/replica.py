@@ -115,12 +115,12 @@ class Replica(Struct):
         if not version and not conf_ver:
             return
         if not header.HasField("region_epoch"):
-            raise RejectedError("the command has no Region epoch")
+            raise RejectedError("the Raft command has no Region epoch")
         theirs, own = header.region_epoch, self.region.region_epoch
         if (version and theirs.version != own.version) or (
             conf_ver and theirs.conf_ver != own.conf_ver
         ):
-            raise RejectedError("the command's epoch does not match the Region's epoch")
+            raise RejectedError("the Raft command's epoch does not match the Region's epoch")
 
     def _check_flashback(
         self, header: raft_cmdpb_pb2.RaftRequestHeader, kind: raft_cmdpb_pb2.AdminCmdType | None
@@ -138,7 +138,7 @@ class Replica(Struct):
                 )
         if not is_in_flashback and is_flashback:
             raise RejectedError(
-                "the command is part of a flashback, but the Region is not in flashback"
+                "the Raft command is part of a flashback, but the Region is not in flashback"
             )
 
     def become(

@@ -103,7 +103,8 @@ class Writer:
                 self._kv.ingest(sst.cf_name, path, name)
                 return
         raise ContradictionError(
-            f"the command ingests import/{stem}_2.sst, which no longer exists; back up another "
+            f"the Raft command ingests import/{stem}_2.sst, which no longer exists; back up "
+            "another "
             "replica"
         )
 

@@ -184,7 +184,7 @@ def test_an_admin_command_without_its_request_is_told(field: str) -> None:
     message = encode(6, 6, admin("hash", None))
     store.entries(1, message.data.replace(b"\x08\x05", b"\x08" + bytes([CODES[kind[field]]])))
     store.apply()
-    assert f"the command has no {field}" in store.trouble(1)
+    assert f"the Raft command has no {field}" in store.trouble(1)
 
 
 CODES = {"change": 1, "changes": 11, "witness": 14}
