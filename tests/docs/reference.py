@@ -161,7 +161,7 @@ def _meaning(text: str) -> str:
         if kind == "default":
             text += f" Default: `{value}`."
         elif kind.startswith("x>="):
-            text += f" At least {kind[3:]}."
+            text += f" Minimum value: {kind[3:]}."
         else:
             text += f" ({note})"
     return text

@@ -13,7 +13,7 @@ def test_the_reference_has_every_kind_of_thing() -> None:
     page = reference()
     for told in (
         "## bkctl prune\n",
-        "| `--keep-last N` | Keep the N newest backups. At least 1. |",
+        "| `--keep-last N` | Keep the N newest backups. Minimum value: 1. |",
         "| `--leftovers-after SPAN` | Remove unfinished backups that have not changed for this "
         "long. Until then, they can be resumed. Default: `7d`. |",
         "bkctl prune --storage 'gcs://bucket/backups' --keep-last 3 --keep-within 30d\n",
