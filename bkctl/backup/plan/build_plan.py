@@ -115,8 +115,9 @@ def plan_reads(
                 "does not cover them"
             )
         if compared := sum(brange.is_compared for brange in plan.ranges):
+            subject = "1 range is" if compared == 1 else f"{compared} ranges are"
             notes.append(
-                f"{compared} ranges are compared with {base.name} (the base backup) to find their "
+                f"{subject} compared with {base.name} (the base backup) to find the "
                 f"changes, as {base.comparison_reason}"
             )
     asked = scope.asked

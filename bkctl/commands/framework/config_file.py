@@ -176,7 +176,9 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
         known = _options_for_key(key, value, chain([here], map(options_of, names)))
         for name, setting in _flat({key: value}, known).items():
             if isinstance(setting, dict):
-                raise UsageError(f"{path}: section [{key}] is not a command{_hint(key, names)}")
+                raise UsageError(
+                    f"{path}: section [{key}] is not named after a bkctl command{_hint(key, names)}"
+                )
             option = _find(path, name, name, known)
             checked = _checked(path, name, option, setting)
             if option.name in own:

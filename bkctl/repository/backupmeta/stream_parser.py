@@ -155,7 +155,8 @@ class _Walk:
     def _file_mode_error(self) -> CorruptionError:
         return CorruptionError(
             f"{self._source}: cannot read this backup: it was taken in br's mode FILE, which "
-            "copies a store's SST files as they are. bkctl only reads backups of mode SCAN"
+            "copies a store's SST files as they are. bkctl reads only backups in the mode SCAN, "
+            "which contain scanned key-value pairs. Restore it with the br that took it"
         )
 
     def _unknown(self, number: int) -> CorruptionError:

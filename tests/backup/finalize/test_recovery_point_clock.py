@@ -141,7 +141,7 @@ def test_a_window_of_a_time_ago_begins_where_the_backup_before_ended(
     put(store, b"second", clock.ts(-600))
     clock.ahead = 1
     done = back_up(store, "night", "--start-ts", "-24h", "--end-ts", "-5m")
-    assert "ranges are compared with full" in done.stderr
+    assert "1 range is compared with full" in done.stderr
     assert shown(store, "night") == store_shows(store.path)
     target = store.path.with_name("restored")
     restored = bkctl("restore", "night", "--storage", store.path.with_name("repo"), "--to", target)

@@ -101,7 +101,10 @@ def test_an_option_that_a_command_lacks_is_none_of_its_business() -> None:
         ("regoin-map = '10.json'\n", "regoin-map is not an option; did you mean region-map?"),
         ("[ranges]\nchek = true\n", "ranges.chek is not an option"),
         ("[regions]\nstart-ts = 5\n", "regions.start-ts is not an option"),
-        ("[rangs]\nraw = true\n", "section [rangs] is not a command; did you mean ranges?"),
+        (
+            "[rangs]\nraw = true\n",
+            "section [rangs] is not named after a bkctl command; did you mean ranges?",
+        ),
         ("config = 'other.toml'\n", "config is not an option"),
         ("help = true\n", "help is not an option"),
         ("raw = 1\n", "raw must be true or false"),
