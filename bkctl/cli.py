@@ -119,9 +119,11 @@ WATCHED = frozenset({"copy", "export", "merge", "prune", "restore", "verify"})
 
 
 class BkctlGroup(TyperGroup):
-    """The top-level command, which turns errors into one line on stderr and an exit code.
+    """The top-level `bkctl` command, which runs a subcommand and turns its errors into one line on
+    stderr and an exit code.
 
-    Commands are imported on demand, because importing all of them takes longer than many runs.
+    Subcommands are imported on demand, because importing all of them takes longer than many
+    commands take to run.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -151,7 +153,10 @@ class BkctlGroup(TyperGroup):
             error.possibilities = None
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the top-level options, set up to parse simple values without pydantic."""
+        """Return the options that precede the command name, such as --config.
+
+        They are set up to parse simple values without pydantic, which is slow to import.
+        """
         return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def _complete(self, ctx: Any, arguments: list[str]) -> None:
@@ -203,7 +208,10 @@ class BkctlCommand(TyperCommand):
     """
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the command's parameters, set up to parse simple values without pydantic."""
+        """Return the subcommand's options and arguments.
+
+        They are set up to parse simple values without pydantic, which is slow to import.
+        """
         return list(map(enable_fast_parsing, super().get_params(ctx)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -269,17 +277,22 @@ def _peek_option(args: list[str], option: str, variable: str) -> str:
 
     Return an empty string if neither sets it.
     """
-    wanted = os.environ.get(variable, "")
+    option_value = os.environ.get(variable, "")
     for position, arg in enumerate(args):
         name, _, value = arg.partition("=")
         if name == option:
-            wanted = value or "".join(args[position + 1 : position + 2])
-    return wanted
+            option_value = value or "".join(args[position + 1 : position + 2])
+    return option_value
 
 
 @contextlib.contextmanager
 def error_boundary() -> Iterator[None]:
-    """Convert user-facing errors into a line on stderr and `typer.Exit`; let others propagate."""
+    """Report an expected error in the block as one line on stderr, and exit with its exit code.
+
+    Expected errors are BkctlError, usage errors, OSError, interrupts and exhausted memory or
+    threads. They are converted to `typer.Exit`; a closed pipe exits without a message. Any other
+    exception is a bug, and propagates.
+    """
     try:
         with _signals_unwind():
             try:
@@ -306,9 +319,9 @@ def error_boundary() -> Iterator[None]:
     except typer.TyperException as e:
         _exit_with_usage_error(e, is_json=log.is_json())
     except Exception as e:
-        if (want := shortage_from_error(e)) is None:
+        if (shortage := shortage_from_error(e)) is None:
             raise
-        _log_error(e, describe_failure(want))
+        _log_error(e, describe_failure(shortage))
         raise typer.Exit(1) from None
 
 

@@ -39,11 +39,14 @@ def missing_library(feature: str, *requirements: str) -> UsageError:
 
 
 class RegionMapError(UsageError):
-    """A Region map is unusable. The message names the file, the Region and the field."""
+    """The Region map (the list of Regions and their key ranges) is invalid or cannot be used.
+
+    The message names the file, the Region and the field.
+    """
 
 
 class SourceError(UsageError):
-    """The specified directory is not a store, or standard RocksDB cannot read it."""
+    """The directory to read is not a TiKV store, or standard RocksDB cannot read it."""
 
 
 class CorruptionError(BkctlError):
@@ -76,7 +79,9 @@ class KeyIsLockedError(BkctlError):
 
 
 class StorageError(BkctlError):
-    """The destination (or a temporary directory) could not be written or read."""
+    """A file in the backup storage, the output location or a temporary directory could not be
+    written or read.
+    """
 
     kind = "storage"
 
@@ -91,7 +96,9 @@ class RangesFailedError(BkctlError):
 
 
 class RepositoryLockedError(BkctlError):
-    """Another run holds the repository lock. The message identifies that run."""
+    """Another bkctl process holds the lock on the backup repository. The message identifies that
+    process.
+    """
 
     exit_code = 6
 
@@ -105,7 +112,10 @@ class ClusterError(BkctlError):
 
 
 class CancelledError(BkctlError):
-    """A signal stopped the run. `signum` is 1, 2 or 15, and the exit code is 128 + `signum`."""
+    """A signal stopped the command.
+
+    `signum` is the signal's number (1, 2 or 15), and the exit code is 128 + `signum`.
+    """
 
     def __init__(self, signum: int, outcome: str = "no backup was finalized") -> None:
         super().__init__(f"interrupted; {outcome}")

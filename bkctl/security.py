@@ -84,7 +84,9 @@ def _read(name: str, path: Path | None) -> bytes | None:
     try:
         return read_small(path, _MAX_PEM)
     except OSError as e:
-        raise UsageError(f"{name} {path}: cannot be read ({os_error_reason(e)})") from None
+        raise UsageError(
+            f"{name} {path}: cannot be read ({os_error_reason(e)}); specify a readable PEM file"
+        ) from None
 
 
 def tls_problem(error: BaseException) -> str | None:
@@ -138,7 +140,12 @@ def _explain_ssl_error(error: ssl.SSLError) -> str:
 def try_tls(
     host: str, port: int, tls: Tls | None, seconds: float, protocol: str = "h2"
 ) -> str | None:
-    """Try a TLS connection to a server and return the TLS problem, or None if none is found."""
+    """Open a test TLS connection to a server, to find out whether TLS is the reason that a request
+    failed.
+
+    Return a message for the user that explains the TLS problem, or None if none is found. `seconds`
+    is the connection timeout, and `protocol` is the ALPN protocol to offer.
+    """
     import socket
     import ssl
 

@@ -60,9 +60,12 @@ Stores = Annotated[
         "--store",
         metavar="KIND,...",
         help=(
-            "Kinds of generated store to benchmark, separated by commas: short, long, cold, "
-            "cold-long, versions, mixed, regions or raw. The kind 'own' is the store in --db. "
-            "Default: 'own' if --db is set, otherwise all generated stores."
+            "Kinds of generated store to benchmark, separated by commas. The kinds are short "
+            "(100-byte values), long (1 KiB values), cold and cold-long (the same two, "
+            "zstd-compressed and without recent writes), versions (several versions per row), "
+            "mixed (varying lengths), regions (many small Regions) and raw (RawKV). The kind "
+            "'own' is the store in --db. Default: 'own' if --db is set, otherwise all generated "
+            "stores."
         ),
     ),
 ]
@@ -73,8 +76,9 @@ Rows = Annotated[
         metavar="N",
         min=16,
         help=(
-            "Size of the generated test stores, in rows. Stores with long values, many versions, "
-            "mixed lengths or small Regions get 1/10 to 1/2 of this number."
+            "Number of rows to generate in each test store. Some kinds of store (see --store) "
+            "get fewer rows: 1/2 of N for mixed, 1/3 for versions, 1/8 for long and cold-long, "
+            "and 1/10 for regions."
         ),
     ),
 ]
@@ -118,8 +122,8 @@ Earlier = Annotated[
         "--from",
         metavar="FILE",
         help=(
-            "Show the results in this file from an earlier --output, instead of running the "
-            "benchmark."
+            "Show saved results instead of running the benchmark. FILE is a JSON file that an "
+            "earlier bkctl bench --output wrote."
         ),
     ),
 ]
@@ -134,7 +138,10 @@ PageFile = Annotated[
     options.option(
         "--page",
         metavar="FILE",
-        help="Insert the result tables between the marker lines in this Markdown file.",
+        help=(
+            "Write the result tables into this existing Markdown file. They replace the text "
+            "between its 'bench: begin' and 'bench: end' HTML comments."
+        ),
     ),
 ]
 
@@ -165,7 +172,9 @@ def bench(
     progress: options.Progress = options.ProgressMode.AUTO,
     answer: Output,
 ) -> None:
-    """Run the benchmark, or load earlier results, and print them."""
+    """Run `bkctl bench`: measure backup speed, or load saved measurements (--from), and print the
+    results.
+    """
     from bkctl.bench.run import BenchRequest, run_bench
     from bkctl.bench.stores import KINDS
 
@@ -193,7 +202,11 @@ def bench(
 
 
 def _chosen(name: str, text: str | None, known: Sequence[str]) -> list[str]:
-    """Parse a comma-separated list of choices, or raise UsageError for an unknown one."""
+    """Parse `text`, the comma-separated value of the option `name`, into a list of choices from
+    `known`.
+
+    The word "all" selects every choice except "own". Raise UsageError for an unknown choice.
+    """
     words = [word.strip() for word in (text or "").split(",") if word.strip()]
     for word in words:
         if word not in known and word != _ALL:
@@ -256,7 +269,9 @@ def _read(path: Path) -> str:
         return read_small(path, _MAX_READ).decode("utf-8")
     except (OSError, ValueError) as e:
         why = e.strerror if isinstance(e, OSError) else "not UTF-8"
-        raise UsageError(f"{path}: cannot be read ({why})") from None
+        raise UsageError(
+            f"{path}: cannot be read ({why}); check the file that --from or --page names"
+        ) from None
 
 
 def _check_page(page: Path) -> None:
@@ -264,8 +279,8 @@ def _check_page(page: Path) -> None:
 
     if parts(_read(page)) is None:
         raise UsageError(
-            f"{page}: the file has no markers for the result tables; add the lines {BEGIN} "
-            f"and {END}"
+            f"{page}: the --page file has no markers for the result tables; add the lines {BEGIN} "
+            f"and {END} where the tables should go"
         )
 
 
@@ -275,7 +290,8 @@ def _load(path: Path) -> Findings:
         return parse_findings(json.loads(text))
     except ValueError:
         raise UsageError(
-            f"{path}: not valid JSON; specify a file that bkctl bench --output wrote"
+            f"{path}: the --from file is not valid JSON; specify a file that bkctl bench --output "
+            "wrote"
         ) from None
     except UsageError as e:
         raise UsageError(f"{path}: {e}; specify a file that bkctl bench --output wrote") from None

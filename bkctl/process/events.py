@@ -24,7 +24,7 @@ class JobRegion(Protocol):
 
     @property
     def approximate_keys(self) -> int | None:
-        """The Region map's estimate of the number of keys, if available."""
+        """The estimated number of keys in the Region, or None if there is no estimate."""
 
 
 class JobRange(Protocol):
@@ -70,9 +70,12 @@ class JobFile(Protocol):
 class OperationCounts(Struct, frozen=True):
     """Statistics for one kind of operation on backup storage, such as reading an object.
 
-    `operation` is the name of a method of Storage or RandomReader. `seconds` is the time spent in
-    calls, including retries and the delays between them. Bytes that a retry sends again are not
-    counted twice. NotFoundError is not counted as a failure.
+    - `operation`: the name of a method of Storage or RandomReader.
+    - `calls`, `failures`, `retries`: how often the method was called, failed and was retried.
+      NotFoundError is not counted as a failure.
+    - `bytes_sent`, `bytes_received`: the data transferred. Bytes that a retry sends again are not
+      counted twice.
+    - `seconds`: the time spent in calls, including retries and the delays between them.
     """
 
     operation: str
@@ -112,12 +115,16 @@ class PhaseSeconds(Struct, frozen=True):
 
 
 class DoneRange(Struct, frozen=True):
-    """Statistics about a key range that a worker has finished.
+    """Statistics about a key range that a worker has finished, for progress displays and metrics.
 
-    `kvs` is the number of key-value pairs, `plain_bytes` their uncompressed size, and `size` their
-    size in storage. `files` and `seconds` are set only for backups and merges. If small adjacent
-    ranges were backed up together, `backup_range` spans them all and `count` says how many there
-    were.
+    - `backup_range`: the key range. If small adjacent ranges were backed up together, it spans
+      them all.
+    - `kvs`: the number of key-value pairs.
+    - `plain_bytes`: the uncompressed size of the key-value pairs.
+    - `size`: the size of the key-value pairs in storage.
+    - `files`: the backup files that were written. Set only for backups and merges.
+    - `seconds`: the duration of each phase. Set only for backups and merges.
+    - `count`: the number of adjacent ranges that were backed up together.
     """
 
     backup_range: JobRange
@@ -137,10 +144,11 @@ class Listener:
     """
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        """Handle the start of a run that processes `total_ranges` key ranges with `jobs` workers.
+        """Handle the start of an operation that processes `total_ranges` key ranges with `jobs`
+        workers.
 
-        `approximate_keys` is the Region map's estimate of the number of keys, or None if it has
-        none.
+        `approximate_keys` is the estimated number of keys in those ranges, from the Region
+        statistics, or None if there is no estimate.
         """
 
     def range_started(self, worker: int, backup_range: JobRange) -> None:
@@ -154,13 +162,21 @@ class Listener:
         """
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        """Handle a range that `worker` has finished and saved."""
+        """Handle the event that worker number `worker` has finished a key range and saved its
+        files. `done` holds the range's statistics.
+        """
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
-        """Handle a failed range; `kind` is one of `bkctl.errors.KINDS`."""
+        """Handle the event that worker number `worker` failed to process a key range.
+
+        `kind` is the error category, one of `bkctl.errors.KINDS`, and `message` is the error
+        message.
+        """
 
     def finished(self) -> None:
-        """Handle the end of the run, successful or not. A progress display stops drawing here."""
+        """Handle the end of the operation, successful or not. A progress display stops drawing
+        here.
+        """
 
     def storage_used(self, counts: Sequence[OperationCounts]) -> None:
         """Receive statistics about the calls to backup storage since the previous report."""

@@ -62,11 +62,11 @@ class PrivateFolder:
     ) -> None:
         """Create a temporary directory in `base` whose name starts with `prefix`.
 
-        `base` defaults to the system's temporary directory. `making` wraps the creation and
-        converts its errors, by default to StorageError.
-
-        `kept` is the name of a subdirectory that `leave` preserves for the next bkctl run. If an
-        earlier run preserved one, it is reused.
+        - `base`: the parent directory. It defaults to the system's temporary directory.
+        - `making`: a context manager that wraps the creation and converts its errors, by default
+          to StorageError.
+        - `kept`: the name of a subdirectory whose files the `leave` method preserves for the next
+          bkctl process. If an earlier process preserved such files, they are reused.
         """
         base = Path(base or tempfile.gettempdir())
         self._kept = kept
@@ -233,7 +233,12 @@ def _remove(parent: int, name: str, folder: int) -> None:
 
 
 def _lock_owner_file(folder: int) -> int:
-    """Mark a directory as in use until the returned descriptor is closed."""
+    """Create and lock the file `owner` in a temporary directory, so that other bkctl processes do
+    not remove the directory as abandoned.
+
+    `folder` is the directory's file descriptor. The lock lasts until the returned descriptor is
+    closed.
+    """
     owner = os.open(_OWNER, _OPEN_OWNER | os.O_CREAT, 0o600, dir_fd=folder)
     fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return owner

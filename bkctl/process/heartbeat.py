@@ -33,15 +33,15 @@ _T = TypeVar("_T")
 _current: Heartbeats | None = None
 
 
-def adopt(given: Heartbeats) -> None:
+def adopt(heartbeats: Heartbeats) -> None:
     """Set up this worker process to send heartbeats, which show its parent that it is not stuck.
 
-    `given` is the shared memory that the parent watches. Call this from the worker's main thread.
-    Only that thread can then send heartbeats.
+    `heartbeats` is the shared memory that the parent watches. Call this from the worker's main
+    thread. Only that thread can then send heartbeats.
     """
     global _current
-    given.own()
-    _current = given
+    heartbeats.own()
+    _current = heartbeats
 
 
 def beat() -> None:
@@ -72,7 +72,11 @@ def note(text: str) -> None:
 
 
 def result_of(future: Future[_T]) -> _T:
-    """Wait for a future without a timeout, sending heartbeats, and return its result."""
+    """Wait for a future without a timeout, and return its result.
+
+    In a worker process, heartbeats are sent while waiting, so that the parent does not kill the
+    worker as stuck.
+    """
     from concurrent.futures import wait
 
     while _current is not None and not wait([future], BEAT_SECONDS).done:
@@ -93,7 +97,11 @@ class Watchdog:
         self.silence = 0.0
 
     def is_stuck(self, *, is_stopping: bool) -> bool:
-        """Check the heartbeats, and return whether the worker has been silent for too long."""
+        """Return whether the worker process has sent no heartbeat for so long that it counts as
+        stuck.
+
+        `is_stopping` says that the work was cancelled, which shortens the time limit.
+        """
         self.look()
         if self._heartbeats.is_waiting:
             return self.silence >= WAITING_SECONDS

@@ -86,13 +86,13 @@ class Helper:
         try:
             self._connection.send((request,))
             while True:
-                kind, what = self._receive(self._connection)
+                kind, payload = self._receive(self._connection)
                 if kind == _ANSWER:
-                    yield what
+                    yield payload
                     continue
                 ended = True
                 if kind == _ERROR:
-                    raise what
+                    raise payload
                 return
         except (EOFError, BrokenPipeError, ConnectionResetError):
             self._process.join(_ENDING_SECONDS)
@@ -168,7 +168,9 @@ class Activity:
 
 
 def _failing_handler(error: BkctlError) -> Handler:
-    """Return a handler that raises `error` for every request."""
+    """Return a request handler for a subprocess that failed to initialize. It raises `error` for
+    every request.
+    """
 
     def refuse(request: Any) -> Iterator[Any]:
         raise error

@@ -28,7 +28,9 @@ _waiting: list[int] = []
 
 
 def settle() -> None:
-    """Ignore termination signals from now on, because the command's result is already decided."""
+    """Ignore SIGINT, SIGTERM and SIGHUP from now on, so that a command that has finished its work
+    does not exit as interrupted.
+    """
     global _settled
     _settled = True
 
@@ -129,7 +131,9 @@ def unwinding(errors: dict[int, type[BaseException]]) -> Iterator[None]:
 def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]:
     # Signals that were ignored at startup (such as SIGINT in a shell's background job) stay
     # ignored.
-    heard = [signum for signum in _SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN]
+    handled_signals = [
+        signum for signum in _SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN
+    ]
 
     def handle(signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGHUP:
@@ -139,7 +143,7 @@ def _install(handler: Callable[[int, FrameType | None], None]) -> dict[int, Any]
         else:
             handler(signum, frame)
 
-    return {signum: signal.signal(signum, handle) for signum in heard}
+    return {signum: signal.signal(signum, handle) for signum in handled_signals}
 
 
 def _leave_terminal() -> None:

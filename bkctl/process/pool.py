@@ -43,8 +43,10 @@ _MAX_MESSAGES_PER_READ = 64
 class Emitted(Struct, frozen=True):
     """A message that a worker process sent to the parent process.
 
-    `worker` is the worker's number, and `event` is the message. `job` is the worker's current job,
-    or None if it is only finishing earlier jobs in the background.
+    - `worker`: the worker's number.
+    - `job`: the task that the worker is running, or None if it is only finishing earlier tasks in
+      the background.
+    - `event`: the message.
     """
 
     worker: int
@@ -53,18 +55,20 @@ class Emitted(Struct, frozen=True):
 
 
 class JobDone(Struct, frozen=True):
-    """The event that worker number `worker` has finished `job`."""
+    """The event that worker process number `worker` has finished `job`, a task that was submitted
+    to the pool.
+    """
 
     worker: int
     job: Any
 
 
 class Again(Enum):
-    """How much of a job may be retried after the worker that ran it has died.
+    """How much of a task (job) may be retried after the worker process that ran it has died.
 
     - UNBEGUN: only the work that had not started. The started work may have caused the crash.
-    - ALL: the entire job. This is used if the worker's machine was lost.
-    - NOTHING: none of it. This is used if no worker is left.
+    - ALL: the entire task. This is used if the worker's machine was lost.
+    - NOTHING: no retry. This is used if no worker is left.
     """
 
     UNBEGUN = "unbegun"
@@ -73,7 +77,13 @@ class Again(Enum):
 
 
 class JobLost(Struct, frozen=True):
-    """The event that worker number `worker` died while running `job`; `reason` says how."""
+    """The event that a worker process died before it finished a task.
+
+    - `worker`: the worker's number.
+    - `job`: the task, as it was submitted to the pool.
+    - `reason`: a message that says how the worker died.
+    - `again`: how much of the task may be retried.
+    """
 
     worker: int
     job: Any
@@ -85,7 +95,11 @@ PoolEvent = Emitted | JobDone | JobLost
 
 
 class WorkerPool:
-    """Runs jobs in worker processes; all methods are called from one thread."""
+    """A resizable pool of worker processes that runs queued tasks (jobs) and replaces workers that
+    die.
+
+    All methods must be called from the same thread.
+    """
 
     def __init__(
         self,
@@ -126,9 +140,10 @@ class WorkerPool:
         return [worker.process.pid or 0 for worker in self._workers]
 
     def adjust_with(self, new_size: int) -> None:
-        """Set the number of workers in the pool to `new_size`.
+        """Set the maximum number of worker processes to `new_size`.
 
-        A request to shrink the pool by ten workers or fewer is ignored.
+        As in TiKV's backup thread pool, a request to shrink the pool by ten workers or fewer is
+        ignored.
         """
         if self.size >= new_size and self.size - new_size <= MAX_IDLE_WORKERS:
             return
@@ -324,7 +339,12 @@ class WorkerPool:
 
 @contextlib.contextmanager
 def started_pool(count: int, target: WorkerTarget, preload: str) -> Iterator[WorkerPool]:
-    """Start a pool of `count` workers, and stop all of them at the end of the block."""
+    """Start a pool of `count` worker processes and yield it. Stop all workers at the end of the
+    block.
+
+    `target` is the function that runs a task in a worker, and `preload` is the name of a module to
+    import ahead of time.
+    """
     pool = WorkerPool(target, preload=preload)
     try:
         pool.warm_up(count)

@@ -165,8 +165,9 @@ def _abort_with_threads() -> None:
 class ProcessExit(NamedTuple):
     """A description of how a child process exited.
 
-    `how` is the text for error messages. `is_crash` is true if a native library crashed, which
-    suggests corrupt input. An abort while memory or threads are scarce does not count as a crash.
+    - `how`: the text for error messages, such as "killed by SIGSEGV".
+    - `is_crash`: whether a native library crashed, which suggests corrupt input. An abort while
+      memory or threads are scarce does not count as a crash.
     """
 
     how: str
@@ -185,7 +186,7 @@ def describe_exit(exitcode: int | None) -> ProcessExit:
     if exitcode in _ABORTS and (shortage := _likely_shortage()) is not None:
         return ProcessExit(f"{how}, possibly because {describe_failure(shortage)}", is_crash=False)
     if exitcode == -signal.SIGKILL:
-        how += ", out of memory or killed by hand"
+        how += ", probably by the kernel's out-of-memory killer or by an operator"
     return ProcessExit(how, is_crash=-(exitcode or 0) in _CRASHES)
 
 

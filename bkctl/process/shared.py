@@ -71,7 +71,9 @@ class Heartbeats:
         self._owner = threading.get_ident()
 
     def beat(self) -> None:
-        """Count a heartbeat, if called from the owning thread."""
+        """Send a heartbeat to the parent process. This has no effect outside the worker's main
+        thread.
+        """
         if threading.get_ident() == self._owner:
             self._shared.beats += 1
 
@@ -92,7 +94,11 @@ class Heartbeats:
             self._shared.beats += 1
 
     def note(self, text: str) -> None:
-        """Record the store or file that the worker is reading, truncated to fit."""
+        """Record which store or file the worker is reading, so that the parent can name it if the
+        worker crashes.
+
+        `text` is truncated to fit in the shared memory.
+        """
         self._shared.current_item = text.encode("utf-8", "replace").replace(b"\0", b"")[
             :_NOTE_BYTES
         ]

@@ -30,8 +30,10 @@ _ENDING_SECONDS = 10.0
 
 
 class Rest(Protocol):
-    """The remaining work of a job, which runs in the background while the worker starts its next
-    job.
+    """The work, such as uploads, that continues in the background after a worker process has run a
+    task.
+
+    The worker can start its next task before this work is done.
     """
 
     def fileno(self) -> int:
@@ -54,15 +56,19 @@ class WorkerTarget(Protocol):
     def __call__(
         self, job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]
     ) -> Rest | None:
-        """Run `job` in the worker process, and send its events and errors to the parent with
-        `emit`.
+        """Run the task `job` in the worker process.
 
-        An uncaught exception crashes the worker.
+        `emit` sends an event or error to the parent process, and `cancelled` returns whether the
+        task should stop. Return the work that continues in the background, or None if the task is
+        complete. An uncaught exception crashes the worker.
         """
 
 
 class Worker:
-    """The parent's handle for a worker process; `job` is its current job, or None if it is free."""
+    """The parent process's handle for one worker process of a pool.
+
+    `job` is the task that the worker is running, or None if it can accept a new one.
+    """
 
     def __init__(
         self,
@@ -73,17 +79,17 @@ class Worker:
         clock: Callable[[], float],
     ) -> None:
         self.number = number
-        self.connection, theirs = multiprocessing.Pipe()
+        self.connection, child_end = multiprocessing.Pipe()
         self.heartbeat = Heartbeats()
         self.process = processes.start_shielded(
             _worker_main,
-            (theirs, target, cancel_flag, preload, self.heartbeat),
+            (child_end, target, cancel_flag, preload, self.heartbeat),
             f"bkctl-worker-{number}",
         )
         self.watchdog = Watchdog(self.heartbeat, clock)
         # The reason, if the parent killed the worker.
         self.killed_for = ""
-        theirs.close()
+        child_end.close()
         self.ready = False
         self.retiring = False
         self.used = False
@@ -125,7 +131,10 @@ class Worker:
             self.connection.send((job,))
 
     def kill_if_stuck(self, *, is_stopping: bool) -> None:
-        """Kill the worker if it is busy or starting and its heartbeats have stopped."""
+        """Kill the worker process if it is busy or starting and its heartbeats have stopped.
+
+        `is_stopping` says that the work was cancelled, which shortens the time limit.
+        """
         if self.is_idle and self.ready:
             self.watchdog.begin()
         elif not self.killed_for and self.watchdog.is_stuck(is_stopping=is_stopping):
@@ -155,11 +164,15 @@ class Worker:
 
 
 def _worker_main(
-    connection: Connection, target: WorkerTarget, cancel_flag: Any, preload: str, given: Heartbeats
+    connection: Connection,
+    target: WorkerTarget,
+    cancel_flag: Any,
+    preload: str,
+    heartbeats: Heartbeats,
 ) -> None:
     processes.begin()
     keep_memory()
-    heartbeat.adopt(given)
+    heartbeat.adopt(heartbeats)
 
     def emit(event: Any) -> None:
         heartbeat.beat()
@@ -173,19 +186,19 @@ def _worker_main(
         connection.send((READY, None))
         if preload:
             importlib.import_module(preload)
-        rests: deque[Rest | None] = deque()
+        background_work: deque[Rest | None] = deque()
         while True:
             sources: list[Connection | int] = [connection]
-            while rests:
-                if (rest := rests[0]) is not None and not rest.tell():
-                    sources.append(rest.fileno())
+            while background_work:
+                if (oldest := background_work[0]) is not None and not oldest.tell():
+                    sources.append(oldest.fileno())
                     break
-                rests.popleft()
+                background_work.popleft()
                 connection.send((DONE, None))
             heartbeat.beat()
-            if connection in wait(sources, heartbeat.BEAT_SECONDS if rests else None):
+            if connection in wait(sources, heartbeat.BEAT_SECONDS if background_work else None):
                 message = connection.recv()
                 if message is None:
                     return
-                rests.append(target(message[0], emit, cancelled))
+                background_work.append(target(message[0], emit, cancelled))
                 connection.send((FREE, None))

@@ -57,26 +57,26 @@ corrupt store has lost (--skip-damaged); 129/130/143 interrupted.
 """
 
 
-def backup(*, asked: BackupOptions) -> None:
-    """Take a backup and report the result."""
-    jobs, parts = bounded_jobs(asked.jobs), asked.parts
-    watchers = Watchers("backup", asked.hooks, is_raw=asked.raw.raw)
+def backup(*, options: BackupOptions) -> None:
+    """Run `bkctl backup`: back up the TiKV stores that the options select, and print the result."""
+    jobs, parts = bounded_jobs(options.jobs), options.parts
+    watchers = Watchers("backup", options.hooks, is_raw=options.raw.raw)
     with (
-        watched(watchers, partial(_early_failure_report, asked, time.time())) as watch,
-        naming_region_map(asked.regions_from),
+        watched(watchers, partial(_early_failure_report, options, time.time())) as watch,
+        naming_region_map(options.regions_from),
     ):
         from bkctl.backup.plan.damaged_store import check_salvage
         from bkctl.commands.backup.run import Reporting, run_backup, run_part
         from bkctl.storage.url import load_backend
 
-        parts.check(asked.window)
-        asked.window.check()
-        asked.window.warn_of_future()
-        dask = asked.dask()
-        request = asked.request(dask, jobs)
+        parts.check(options.window)
+        options.window.check()
+        options.window.warn_of_future()
+        dask = options.dask()
+        request = options.request(dask, jobs)
         check_salvage(request, is_local=dask is None and not parts.part)
         load_backend(request.storage)
-        reporting = Reporting(watch, asked.progress, asked.jobs, asked.output.json)
+        reporting = Reporting(watch, options.progress, options.jobs, options.output.json)
         if parts.part:
             if dask is not None:
                 raise UsageError(
@@ -90,7 +90,11 @@ def backup(*, asked: BackupOptions) -> None:
 
 
 def _early_failure_report(options: BackupOptions, started_at: float, error: BkctlError) -> Report:
-    """Return the report of a backup that failed before it started, such as on an invalid option."""
+    """Build the report for a backup that failed before it started, for example because of an
+    invalid option.
+
+    The report is passed to the user's --on-failure hook and the metrics file.
+    """
     from bkctl.repository.backup_dir.report import RangeError, Report
 
     return Report(

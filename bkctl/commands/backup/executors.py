@@ -23,7 +23,10 @@ _SECRET_OPTIONS = frozenset({"access-key", "secret-access-key", "session-token"}
 
 
 class Executors(OptionGroup, frozen=True):
-    """Execution"""
+    """Execution
+
+    The options that choose whether a backup runs on this machine or on Dask workers.
+    """
 
     executor: Annotated[
         str,
@@ -43,8 +46,8 @@ class Executors(OptionGroup, frozen=True):
             metavar="FILE",
             help=(
                 "TOML file that lists each store's ID and data directory, for a backup on Dask "
-                "workers (--executor). For example, store 1 is read by workers started with "
-                "--resources store-1=2."
+                "workers (--executor). Start each worker with a resource that names its store: "
+                "--resources store-1=2 lets it read store 1 with 2 jobs."
             ),
         ),
     ] = None
@@ -68,8 +71,8 @@ class Executors(OptionGroup, frozen=True):
                 f"--executor {self.executor[:80]!a} is neither local nor dask://HOST:PORT. "
                 "Specify one of these, or dask+tls://HOST:PORT to connect to Dask over TLS"
             )
-        for name, given in others.items():
-            if given:
+        for name, value in others.items():
+            if value:
                 option_name = "--" + name.replace("_", "-")
                 raise UsageError(
                     f"{option_name} cannot be used with --executor dask://; {_INSTEAD[name]}"
@@ -110,9 +113,11 @@ _INSTEAD = {
 def executor_for(
     choice: DaskChoice | None, request: BackupRequest, jobs: int
 ) -> AbstractContextManager[Executor]:
-    """Return a context manager for the executor that runs the backup, locally or on Dask.
+    """Return a context manager that provides the workers for a backup: `jobs` local processes, or
+    Dask workers.
 
-    Raise UsageError if Dask is unavailable, or if secrets would be sent to it unencrypted.
+    `choice` holds the Dask settings, and is None for a local backup. Raise UsageError if Dask is
+    unavailable, or if secrets would be sent to it unencrypted.
     """
     if choice is None:
         from bkctl.backup.dispatch.local_executor import backup_workers

@@ -91,8 +91,8 @@ def _regions(errors: Sequence[RangeError]) -> str:
     if not ids:
         return ""
     more = f" and {len(ids) - _MAX_SHOWN:,} more" if len(ids) > _MAX_SHOWN else ""
-    shown = ", ".join(map(str, ids[:_MAX_SHOWN]))
-    return f"{'region' if len(ids) == 1 else 'regions'} {shown}{more}: "
+    id_list = ", ".join(map(str, ids[:_MAX_SHOWN]))
+    return f"{'region' if len(ids) == 1 else 'regions'} {id_list}{more}: "
 
 
 def log_resumable(report: Report) -> None:
@@ -110,7 +110,8 @@ def log_resumable(report: Report) -> None:
 def load_report_table_names(report: Report, storage: StorageSpec, cipher: Cipher | None) -> None:
     """Load a backup's TiDB table names, so that messages can show them in place of table IDs.
 
-    This also works for an unfinished backup, whose names are read from the files written so far.
+    `report` identifies the backup. This also works for an unfinished backup, whose table names are
+    read from the files written so far.
     """
     if report.is_published:
         load_table_names(storage, report.name, cipher)
@@ -129,12 +130,14 @@ def load_report_table_names(report: Report, storage: StorageSpec, cipher: Cipher
 
 
 def _log_replicas(report: Report) -> None:
-    """Warn about Regions whose replica on this store may be missing acknowledged writes."""
+    """Warn if the backed-up replicas of some Regions may be missing writes that the cluster
+    acknowledged.
+    """
     unconfirmed = [each for each in report.replicas if each.replica != "complete"]
     if not unconfirmed:
         return
     behind = sum(each.replica == "behind" for each in unconfirmed)
-    above = sum(each.above for each in unconfirmed)
+    unapplied_entries = sum(each.above for each in unconfirmed)
     message = (
         "cannot confirm that this store has all acknowledged writes for "
         f"{format_count(len(unconfirmed) - behind, 'Region')} of {len(report.replicas):,}, "
@@ -142,9 +145,9 @@ def _log_replicas(report: Report) -> None:
     )
     if behind:
         message += f"; writes are known to be missing in {format_count(behind, 'Region')}"
-    if above:
-        entries = format_count(above, "Raft log entry", "Raft log entries")
-        message += f"; {entries} {'was' if above == 1 else 'were'} not applied"
+    if unapplied_entries:
+        entries = format_count(unapplied_entries, "Raft log entry", "Raft log entries")
+        message += f"; {entries} {'was' if unapplied_entries == 1 else 'were'} not applied"
     log.warning("replicas", f"{message}; see report.json", regions=len(unconfirmed))
 
 
@@ -153,12 +156,12 @@ def _log_lost(report: Report) -> None:
 
     keys = KeySet.of(each.keys for each in report.lost)
     reasons = list(dict.fromkeys(each.reason for each in report.lost))
-    shown = "; ".join(reasons[:_MAX_REASONS])
+    reason_list = "; ".join(reasons[:_MAX_REASONS])
     if len(reasons) > _MAX_REASONS:
-        shown += f"; and {len(reasons) - _MAX_REASONS:,} more"
+        reason_list += f"; and {len(reasons) - _MAX_REASONS:,} more"
     message = (
-        f"the backup omits keys {keys}, which cannot be read from the corrupt store: {shown}; "
-        "report.json lists all omitted key ranges"
+        f"the backup omits keys {keys}, which cannot be read from the corrupt store: "
+        f"{reason_list}; report.json lists all omitted key ranges"
     )
     log.warning("lost", message, ranges=len(keys.ranges))
 

@@ -40,7 +40,10 @@ if TYPE_CHECKING:
 
 
 class Following(OptionGroup, frozen=True):
-    """Incremental backups"""
+    """Incremental backups
+
+    The options that decide whether a backup is incremental, and how changes are found.
+    """
 
     incremental: Annotated[
         bool,
@@ -54,8 +57,8 @@ class Following(OptionGroup, frozen=True):
             "--full-every",
             metavar="SPAN",
             help=(
-                "With --incremental, take a full backup if the last one is older than this, "
-                "such as 7d."
+                "With --incremental, take a full backup if the last full backup is older than "
+                "this, such as 7d."
             ),
         ),
     ] = None
@@ -63,7 +66,10 @@ class Following(OptionGroup, frozen=True):
 
 
 class Locks(OptionGroup, frozen=True):
-    """Transaction locks"""
+    """Transaction locks
+
+    The options that control what a backup does with keys that uncommitted transactions have locked.
+    """
 
     resolve_locks: Annotated[
         bool | None,
@@ -87,7 +93,10 @@ class Locks(OptionGroup, frozen=True):
 
 
 class Naming(OptionGroup, frozen=True):
-    """Backup name and resuming"""
+    """Backup name and resuming
+
+    The options that name a new backup, or select an interrupted backup to resume.
+    """
 
     name: Annotated[
         str | None,
@@ -102,15 +111,18 @@ class Naming(OptionGroup, frozen=True):
         option(
             "--resume",
             help=(
-                "Resume an interrupted backup. It is selected by --name or --end-ts; the "
-                "default is the one started last."
+                "Resume an interrupted backup. Select the backup with --name or --end-ts; the "
+                "default is the most recently started one."
             ),
         ),
     ] = False
 
 
 class Parts(OptionGroup, frozen=True):
-    """Per-store backups on several machines"""
+    """Per-store backups on several machines
+
+    The options for backing up a cluster by running bkctl separately on each store's machine.
+    """
 
     part: Annotated[
         bool,
@@ -129,8 +141,9 @@ class Parts(OptionGroup, frozen=True):
             "--wait",
             metavar="SPAN",
             help=(
-                "With --part, how long to wait for the backups on the other machines, so that "
-                "they agree on which store reads each Region, such as 30m."
+                "With --part, how long to wait for bkctl to run on the other stores' machines, "
+                "such as 30m. bkctl needs their Raft states to decide which store backs up each "
+                "Region."
             ),
         ),
     ] = None
@@ -187,13 +200,19 @@ BatchSize = Annotated[
         "--batch-size",
         metavar="N",
         min=1,
-        help="Number of key ranges assigned to a worker at a time.",
+        help=(
+            "Number of key ranges assigned to a worker at a time. Default: 8, or more if the "
+            "ranges are small."
+        ),
     ),
 ]
 
 
 class BackupOptions(OptionGroup, frozen=True):
-    """Options"""
+    """Options
+
+    All options of `bkctl backup`.
+    """
 
     db: Dbs = None
     more: More = None
@@ -238,7 +257,10 @@ class BackupOptions(OptionGroup, frozen=True):
         return [*(self.db or ()), *(self.more or ())]
 
     def dask(self) -> DaskChoice | None:
-        """Return the Dask settings, or None for a local backup. Raise UsageError on conflicts."""
+        """Return the settings for running the backup on a Dask cluster, or None for a local backup.
+
+        Raise UsageError if an option that cannot be used with Dask, such as --db, is also set.
+        """
         return self.executors.choice(
             db=self.paths,
             wal_dir=self.access.wal_dir,
@@ -248,10 +270,12 @@ class BackupOptions(OptionGroup, frozen=True):
         )
 
     def request(self, dask: DaskChoice | None, jobs: int) -> BackupRequest:
-        """Build the backup request from the command's options.
+        """Convert the command-line options into the `BackupRequest` that specifies the backup to
+        take.
 
-        If `dask` is set, its stores are backed up instead of those in --db. Raise UsageError if an
-        option is invalid.
+        `dask` holds the settings of a backup on a Dask cluster. If it is set, the stores that it
+        lists are backed up instead of those in --db. `jobs` is the number of worker processes.
+        Raise UsageError if an option is invalid.
         """
         from bkctl.backup.dispatch.lock_retry import Timeout
         from bkctl.backup.dispatch.resolve_locks import OnlineCluster

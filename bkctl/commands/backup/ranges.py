@@ -115,7 +115,9 @@ def ranges(
     ] = False,
     output: Output,
 ) -> None:
-    """Plan a backup and show it."""
+    """Run `bkctl ranges`: print the key ranges that a backup with these options would read, without
+    taking it.
+    """
     if output.json and csv:
         raise UsageError("--json and --csv cannot be used together; specify only one")
     db = [*(db or ()), *(more or ())]
@@ -140,31 +142,34 @@ def ranges(
     ):
         version = (raw.api_number or API_V1) if opened is None else opened.stores.ident.api_version
         scope = scope.of_version(version)
-        shown = _make_plan(choice, opened, store_id, scope, pd, secured)
+        plan_output = _make_plan(choice, opened, store_id, scope, pd, secured)
         if opened is not None and not raw.raw and (choose or not (output.json or csv)):
-            shown = _with_tables(shown, opened.stores, window.end, choose, opening[0].work_dir)
+            plan_output = _with_tables(
+                plan_output, opened.stores, window.end, choose, opening[0].work_dir
+            )
         if opened is not None and window.start and not raw.raw and not read_all:
             from bkctl.backup.plan.build_plan import plan_changes
 
-            plan = plan_changes(shown.plan, opened.stores, window.start, window.end)
-            shown = structs.replace(shown, plan=plan)
-    _show(shown, scope, output.json, csv)
+            plan = plan_changes(plan_output.plan, opened.stores, window.start, window.end)
+            plan_output = structs.replace(plan_output, plan=plan)
+    _show(plan_output, scope, output.json, csv)
 
 
 @contextlib.contextmanager
 def _opened(
     opening: list[SourceOptions], scope: Scope, choice: str, allow_minority: bool
 ) -> Iterator[RenewableStores | None]:
-    """Open and check the TiKV stores as a backup would, and yield them.
+    """Open the TiKV stores that `opening` specifies, check that they have the column families to
+    back up, and yield them.
 
-    Yield None if no store was specified.
+    Yield None if no store was specified. `choice` is the value of --region-map.
     """
     if not opening:
         yield None
         return
     from bkctl.cluster.stores import open_stores
 
-    def open_them() -> Stores:
+    def open_checked_stores() -> Stores:
         stores = open_stores(opening, chooses=choice == "store", allow_minority=allow_minority)
         try:
             stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
@@ -173,16 +178,20 @@ def _opened(
             raise
         return stores
 
-    with RenewableStores(open_them) as opened:
+    with RenewableStores(open_checked_stores) as opened:
         yield opened
 
 
-class _Shown(Struct, frozen=True):
+class _PlanOutput(Struct, frozen=True):
     """The data that `bkctl ranges` prints: a backup plan and the results of checking it.
 
-    `refused` lists the planned key ranges that conflict with the Region metadata in the stores.
-    `chosen` is set if replica selection was run, which can also happen with a single store. It maps
-    each Region ID to the ID of the store that the Region is read from, and the reason.
+    - `plan`: the key ranges that a backup would read.
+    - `refused`: the planned key ranges that conflict with the Region metadata in the stores.
+    - `plain`: whether the Region boundaries are unencoded keys.
+    - `regions`: the Regions that the plan was built from.
+    - `replica_statuses`: the Raft status of the replicas in the stores.
+    - `chosen`: maps each Region ID to the ID of the store that the Region is read from, and the
+      reason. It is set if replica selection was run, which can also happen with a single store.
     """
 
     plan: Plan
@@ -196,12 +205,16 @@ class _Shown(Struct, frozen=True):
 def _make_plan(
     choice: str,
     opened: RenewableStores | None,
-    asked_id: int | None,
+    requested_store_id: int | None,
     scope: Scope,
     pd: str | None,
     tls: security.Tls | None,
-) -> _Shown:
-    store_id, keys, plain = asked_id, (scope.start_key, scope.end_key), scope.has_plain_keys
+) -> _PlanOutput:
+    store_id, keys, plain = (
+        requested_store_id,
+        (scope.start_key, scope.end_key),
+        scope.has_plain_keys,
+    )
     if store_id is None and opened is not None:
         store_id = opened.stores.ident.store_id or None
     from bkctl.backup.plan.build_plan import Regions, plan_regions
@@ -210,13 +223,13 @@ def _make_plan(
     if opened is None:
         region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
         regions = Regions(region_map, tuple(without_data))
-        return _Shown(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
-    load = region_map_loader(choice, asked_id, pd, tls)
+        return _PlanOutput(plan_regions(regions, keys, store_id, is_raw=plain), [], plain, regions)
+    load = region_map_loader(choice, requested_store_id, pd, tls)
     found = plan_and_check(opened, PlanInput(load, keys, store_id, plain, choice == "pd"))
     stores = opened.stores
     for note in found.notes:
         log.info("planned", note)
-    return _Shown(
+    return _PlanOutput(
         found.plan,
         list(found.refused),
         plain,
@@ -248,15 +261,22 @@ def _key_selector(wanted: TableFilter | None, read_window: WindowReader | None) 
 
 
 def _with_tables(
-    shown: _Shown, stores: Stores, end_ts: int, choose: Choose | None, work_dir: Path | None
-) -> _Shown:
-    """Add table names to the displayed backup plan, and limit it to the keys
-    that `choose` selects.
+    plan_output: _PlanOutput,
+    stores: Stores,
+    end_ts: int,
+    choose: Choose | None,
+    work_dir: Path | None,
+) -> _PlanOutput:
+    """Load TiDB table names from the stores for `bkctl ranges` to display, and return the plan to
+    print.
+
+    `choose` is a function that converts the table names in the options into key ranges. If it is
+    set, the returned plan is limited to those key ranges.
     """
     from bkctl.backup.plan.build_plan import may_have_schemas_in
 
     if choose is None and not may_have_schemas_in(stores):
-        return shown
+        return plan_output
     from bkctl.backup.dispatch.local_executor import backup_workers
     from bkctl.backup.model.key_coverage import limited_to
     from bkctl.backup.plan.schema_lookup import open_store_schemas
@@ -266,40 +286,40 @@ def _with_tables(
         with (
             backup_workers(1) as workers,
             open_store_schemas(
-                stores, shown.regions, end_ts, workers, work_dir=work_dir
+                stores, plan_output.regions, end_ts, workers, work_dir=work_dir
             ) as schemas,
         ):
             naming.use(TableNames.of(schemas.all_tables()))
             if choose is None:
-                return shown
+                return plan_output
             keys = choose(schemas)
     except BkctlError as e:
         if choose is not None:
             raise
         log.detail("no_names", f"cannot read table names, so table IDs are shown instead: {e}")
-        return shown
-    return structs.replace(shown, plan=limited_to(shown.plan, keys, shown.plain))
+        return plan_output
+    return structs.replace(plan_output, plan=limited_to(plan_output.plan, keys, plan_output.plain))
 
 
-def _show(shown: _Shown, scope: Scope, as_json: bool, as_csv: bool) -> None:
+def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -> None:
     from bkctl.ui.reports import plans as tables
     from bkctl.ui.terminal import output
 
-    for mismatch in shown.refused[:_MAX_SHOWN]:
+    for mismatch in plan_output.refused[:_MAX_SHOWN]:
         message = f"region {mismatch.backup_range.region.id}: {mismatch.kind}: {mismatch.message}"
         log.warning("range_refused", message)
-    if len(shown.refused) > _MAX_SHOWN:
-        log.warning("range_refused", f"and {len(shown.refused) - _MAX_SHOWN:,} more ranges")
+    if len(plan_output.refused) > _MAX_SHOWN:
+        log.warning("range_refused", f"and {len(plan_output.refused) - _MAX_SHOWN:,} more ranges")
     if as_json:
-        output.print_json_lists(_lists(shown))
+        output.print_json_lists(_lists(plan_output))
     elif as_csv:
-        output.print_csv(_columns(shown), _rows(shown))
+        output.print_csv(_columns(plan_output), _rows(plan_output))
     else:
         page = output.Page.of_stdout()
-        tables.print_plan(page, shown.plan, shown.plain, shown.chosen)
+        tables.print_plan(page, plan_output.plan, plan_output.plain, plan_output.chosen)
         page.line(f"window: {_describe_scope(scope)}")
-        if shown.replica_statuses:
-            page.line(tables.summarize_replicas(shown.replica_statuses))
+        if plan_output.replica_statuses:
+            page.line(tables.summarize_replicas(plan_output.replica_statuses))
 
 
 def _describe_scope(scope: Scope) -> str:
@@ -311,21 +331,24 @@ def _describe_scope(scope: Scope) -> str:
     return f"incremental, after {scope.start_ts} ({format_ts(scope.start_ts)}) up to {until}"
 
 
-def _lists(shown: _Shown) -> Iterator[tuple[str, OutputRows]]:
+def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:
     from bkctl.ui.reports.plans import raw_gaps
 
-    plan = shown.plan
-    yield "ranges", OutputRows((*_columns(shown), "approximate_bytes"), _with_bytes(_rows(shown)))
+    plan = plan_output.plan
+    yield (
+        "ranges",
+        OutputRows((*_columns(plan_output), "approximate_bytes"), _with_bytes(_rows(plan_output))),
+    )
     skipped = ((entry.region_id, entry.reason) for entry in plan.skipped)
     yield "skipped", OutputRows(("region_id", "reason"), skipped)
     gaps = (
         (gap.start_key.hex().upper(), gap.end_key.hex().upper())
-        for gap in raw_gaps(plan.gaps, shown.plain)
+        for gap in raw_gaps(plan.gaps, plan_output.plain)
     )
     yield "gaps", OutputRows(("start_key", "end_key"), gaps)
-    if shown.refused:
+    if plan_output.refused:
         columns = ("region_id", "start_key", "end_key", "kind", "message")
-        yield "failed", OutputRows(columns, map(_failed, shown.refused))
+        yield "failed", OutputRows(columns, map(_failed, plan_output.refused))
 
 
 def _with_bytes(
@@ -348,17 +371,17 @@ def _failed(mismatch: Mismatch) -> tuple[int | str, ...]:
     )
 
 
-def _columns(shown: _Shown) -> tuple[str, ...]:
-    return _COLUMNS if shown.chosen is None else (*_COLUMNS, "store_id", "why")
+def _columns(plan_output: _PlanOutput) -> tuple[str, ...]:
+    return _COLUMNS if plan_output.chosen is None else (*_COLUMNS, "store_id", "why")
 
 
-def _rows(shown: _Shown) -> Iterator[tuple[int | str | None, ...]]:
+def _rows(plan_output: _PlanOutput) -> Iterator[tuple[int | str | None, ...]]:
     from bkctl.regions.plan import with_raw_keys
 
-    chosen = shown.chosen
+    chosen = plan_output.chosen
     selection: tuple[int | str | None, ...] = ()
     raw_key, text = b"", ""
-    for entry, raw_start_key, raw_end_key in with_raw_keys(shown.plan.ranges):
+    for entry, raw_start_key, raw_end_key in with_raw_keys(plan_output.plan.ranges):
         start = text if raw_start_key is raw_key else raw_start_key.hex().upper()
         raw_key, text = raw_end_key, raw_end_key.hex().upper()
         region = entry.region

@@ -36,7 +36,10 @@ _RANGES_FAILED, _KEYS_LOCKED, _MINORITY, _PARTIAL = 3, 4, 7, 8
 class Reporting(Struct, frozen=True):
     """The settings for reporting a backup's progress and result.
 
-    `asked_jobs` is the value of --jobs, or None if the user did not specify it.
+    - `watch`: passes the result to the metrics file and the user's hooks.
+    - `progress`: the value of --progress.
+    - `asked_jobs`: the value of --jobs, or None if the user did not specify it.
+    - `as_json`: whether the result is printed as JSON.
     """
 
     watch: Watch
@@ -68,8 +71,8 @@ def run_backup(request: BackupRequest, executor: Executor, reporting: Reporting)
 def run_part(request: BackupRequest, wait: str | None, reporting: Reporting) -> None:
     """Run `bkctl backup --part`, which backs up one store of a cluster, and print the result.
 
-    The other stores are backed up by separate runs, usually on other machines. Work that is left to
-    them is logged. `wait` is the value of --wait: how long to wait for those runs.
+    The other stores are backed up by separate bkctl processes, usually on other machines. Work that
+    is left to those processes is logged. `wait` is the value of --wait: how long to wait for them.
     """
     from bkctl.backup.parts.part import take_store_backup
 

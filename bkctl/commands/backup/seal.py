@@ -65,7 +65,9 @@ def seal(
     group_readable: GroupReadable = False,
     output: Output,
 ) -> None:
-    """Finalize a backup from its per-store backups, and report the result."""
+    """Run `bkctl seal`: combine the backups that `bkctl backup --part` took of each store into one
+    usable cluster backup, and print the result.
+    """
     watchers = Watchers("backup", hooks)
     with watched(watchers, partial(_failed, name, time.time())) as watch:
         from bkctl.backup.parts.seal import seal as seal_parts

@@ -152,7 +152,11 @@ def _check_depth(path: Path, text: str) -> None:
 
 
 def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[str, Any]:
-    """Validate the entire configuration file and return the current command's option values."""
+    """Validate the entire configuration file, and return the option values that it sets for the
+    current command.
+
+    `document` is the parsed TOML of the file at `path`.
+    """
     group: Any = ctx.parent.command if ctx.parent else None
     names = group.list_commands(ctx.parent) if group is not None else []
     here = _options(ctx.command)
@@ -193,11 +197,11 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Return the command options in which to look up a top-level key of the configuration file.
+    """Find the set of options against which a top-level key of the configuration file is validated.
 
-    These are the options of the first command that accepts `key`. If no command accepts it, they
-    are the options of all commands. `commands` is consumed lazily, because loading a command is
-    slow.
+    A top-level key may belong to any bkctl command. `commands` yields each command's options by
+    name. Return the options of the first command that accepts `key`, or the options of all commands
+    if none does. `commands` is consumed lazily, because loading a command is slow.
     """
     everywhere: dict[str, Any] = {}
     for known in commands:
@@ -235,10 +239,12 @@ def _long_names(parameter: Any) -> Iterator[str]:
             yield name[2:]
 
 
-def _find(path: Path, shown: str, key: str, known: dict[str, Any]) -> Any:
+def _find(path: Path, key_name: str, key: str, known: dict[str, Any]) -> Any:
     name = key.replace("_", "-")
     if name not in known:
-        raise UsageError(f"{path}: {shown} is not an option{_hint(name, known)}")
+        raise UsageError(
+            f"{path}: the configuration setting {key_name} is not an option{_hint(name, known)}"
+        )
     return known[name]
 
 
@@ -247,7 +253,7 @@ def _hint(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {matches[0]}?" if matches else "; see bkctl --help"
 
 
-def _checked(path: Path, shown: str, option: Any, value: object) -> object:
+def _checked(path: Path, key_name: str, option: Any, value: object) -> object:
     """Validate an option's value from the configuration file, and convert it for Typer.
 
     The result is a bool for a flag. Other values become strings, as on the command line, in a list
@@ -256,18 +262,21 @@ def _checked(path: Path, shown: str, option: Any, value: object) -> object:
     if option.is_flag:
         if isinstance(value, bool):
             return value
-        raise UsageError(f"{path}: {shown} must be true or false")
+        raise UsageError(f"{path}: the configuration setting {key_name} must be true or false")
     if option.multiple and isinstance(value, list):
-        return [_checked_text(path, shown, each) for each in value]
-    text = _checked_text(path, shown, value)
+        return [_checked_text(path, key_name, each) for each in value]
+    text = _checked_text(path, key_name, value)
     return [text] if option.multiple else text
 
 
-def _checked_text(path: Path, shown: str, value: object) -> str:
+def _checked_text(path: Path, key_name: str, value: object) -> str:
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, int) and abs(value) > _MAX_NUMBER:
-        raise UsageError(f"{path}: {shown} is a number that is too large for any option")
+        raise UsageError(
+            f"{path}: the configuration setting {key_name} is a number that is too large for "
+            "any option"
+        )
     if isinstance(value, (str, int, float)) and not isinstance(value, bool):
         return str(value)
-    raise UsageError(f"{path}: {shown} must be a string or a number")
+    raise UsageError(f"{path}: the configuration setting {key_name} must be a string or a number")

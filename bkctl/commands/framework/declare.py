@@ -63,7 +63,11 @@ WorkDir = Annotated[
 AllowGaps = Annotated[
     bool,
     option(
-        "--allow-gaps", help="Continue even if some key ranges are missing, and list those ranges."
+        "--allow-gaps",
+        help=(
+            "Continue even if some key ranges are not covered by the backup. The uncovered "
+            "ranges are listed."
+        ),
     ),
 ]
 Jobs = Annotated[
@@ -73,8 +77,8 @@ Jobs = Annotated[
         metavar="N",
         min=1,
         help=(
-            "Number of worker processes. At most 4 per core; the default is half the cores, "
-            "between 1 and 8."
+            "Number of worker processes. Default: half the CPU cores, but from 1 to 8. A value "
+            "above 4 per core is lowered to that limit."
         ),
     ),
 ]
@@ -86,7 +90,16 @@ RateLimit = Annotated[
         help="Maximum bytes per second written to storage, such as 50MiB. Default: unlimited.",
     ),
 ]
-Progress = Annotated[ProgressMode, option("--progress", help="How to display progress on stderr.")]
+Progress = Annotated[
+    ProgressMode,
+    option(
+        "--progress",
+        help=(
+            "How to display progress on stderr. rich is a live display, plain prints lines of "
+            "text, and auto uses rich on a terminal."
+        ),
+    ),
+]
 ReadAll = Annotated[
     bool,
     option(

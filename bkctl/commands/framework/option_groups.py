@@ -32,10 +32,11 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
     """
 
     def compared(self) -> dict[str, object]:
-        """Return the options that must not change when a backup is resumed or taken with --part.
+        """Return the option values that bkctl processes working on the same backup must agree on.
 
-        These are the fields marked `COMPARED`. The result maps each option name to its JSON value.
-        Options that have their default value are omitted.
+        A resumed backup, and each machine's `bkctl backup --part`, must use the same values as the
+        process that started the backup. These are the fields marked `COMPARED`. The result maps
+        each option name to its JSON value, and omits options that have their default value.
         """
         found: dict[str, object] = {}
         for field in _fields(type(self)):
@@ -48,7 +49,12 @@ class OptionGroup(Struct, frozen=True, kw_only=True):
 
 
 def flattened(function: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a command function so that Typer sees each field of its option groups as a parameter."""
+    """Wrap a command function whose parameters include `OptionGroup` objects, so that Typer can
+    call it.
+
+    Typer does not support groups of options. The wrapper therefore has one parameter per option,
+    and rebuilds the group objects before it calls `function`.
+    """
     own = tuple(inspect.signature(function, eval_str=True).parameters.values())
     parameters = list(_options_among(own))
 

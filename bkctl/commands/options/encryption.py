@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class Encryption(OptionGroup, frozen=True):
-    """Backup encryption"""
+    """Backup encryption
+
+    The --crypter.* options, which set the method and key for encrypting or decrypting backup files.
+    """
 
     crypter_method: Annotated[
         str | None,

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class GarbageCollection(OptionGroup, frozen=True):
-    """Garbage collection (GC)"""
+    """Garbage collection (GC)
+
+    The options that tell a backup the cluster's GC safe point, or delay GC while the backup runs.
+    """
 
     gc_ttl: Annotated[
         str,
@@ -36,9 +39,10 @@ class GarbageCollection(OptionGroup, frozen=True):
             metavar="TS",
             parser=parse_ts,
             help=(
-                "The cluster's GC safe point. The backup fails if --end-ts is older. If an "
-                "incremental backup starts before it, changes are found by comparing with "
-                "the base backup; without a base, the backup fails."
+                "The cluster's GC safe point, before which old versions may have been removed. "
+                "The backup fails if --end-ts is before the safe point. If only --start-ts is, "
+                "changes are found by comparing the store with the base backup; without a base "
+                "backup, the backup fails."
             ),
         ),
     ] = None
@@ -47,7 +51,8 @@ class GarbageCollection(OptionGroup, frozen=True):
         """Return the cluster's GC safe point, taken from --gc-safe-point or fetched from PD.
 
         Return None if neither --gc-safe-point nor --pd is set. Setting both raises UsageError,
-        unless `pd_has_other_use` is true. In that case --gc-safe-point is used.
+        unless `pd_has_other_use` says that another option, such as --region-map pd, needs --pd. In
+        that case --gc-safe-point is used.
         """
         given = self.gc_safe_point
         if given is not None and cluster is not None and not pd_has_other_use:

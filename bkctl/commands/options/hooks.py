@@ -10,7 +10,11 @@ from bkctl.commands.framework.option_groups import OptionGroup
 
 
 class Hooks(OptionGroup, frozen=True):
-    """Hooks and metrics"""
+    """Hooks and metrics
+
+    The options that report a command's result to a Prometheus metrics file or to the user's shell
+    commands (hooks).
+    """
 
     metrics_file: Annotated[
         Path | None,

@@ -22,7 +22,10 @@ _MAX_DIGITS = 20
 
 
 class KeyOptions(OptionGroup, frozen=True):
-    """Key range"""
+    """Key range
+
+    The options that limit a command to the keys from --start-key up to --end-key.
+    """
 
     start_key: Annotated[
         str | None,
@@ -30,9 +33,10 @@ class KeyOptions(OptionGroup, frozen=True):
             "--start-key",
             metavar="KEY",
             help=(
-                "First key of the range (inclusive). Write an unencoded user key, or a TiDB "
-                "key such as t100_r7 or shop.orders_r7. A table name alone, such as "
-                "shop.orders, selects the entire table."
+                "First key of the range (inclusive). Write a key without TiKV's memcomparable "
+                "encoding (see --key-format), or a TiDB key such as t100_r7 (row 7 of table 100) "
+                "or shop.orders_r7. A table name alone, such as shop.orders, selects the entire "
+                "table."
             ),
         ),
     ] = None
@@ -48,7 +52,11 @@ class KeyOptions(OptionGroup, frozen=True):
         KeyFormat,
         option(
             "--key-format",
-            help="Format of --start-key and --end-key. An escaped key looks like a\\x00b.",
+            help=(
+                "Format of --start-key and --end-key. The formats are hex (hexadecimal), "
+                "escaped (text such as a\\x00b), raw (literal text) and table (a TiDB key "
+                "such as t100_r7)."
+            ),
         ),
     ] = KeyFormat.HEX
 
@@ -69,9 +77,10 @@ class KeyOptions(OptionGroup, frozen=True):
         return tuple(text.strip() for text in given if is_named(text, self.key_format))
 
     def resolve_named_range(self, names: NamedKeys) -> tuple[bytes, bytes]:
-        """Return the start and end keys, resolving table names through `names`.
+        """Parse --start-key and --end-key, which may contain TiDB table names, into unencoded keys.
 
-        A table name alone as the start key, without an end key, selects the entire table.
+        `names` converts a key such as `shop.orders_r7` into bytes. A table name alone as the start
+        key, without an end key, selects the entire table.
         """
         first = self._parse("--start-key", self.start_key, names)
         last = self._parse("--end-key", self.end_key, names)
@@ -106,7 +115,10 @@ def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
 
 
 class KeysOfKeyspace(KeyOptions, frozen=True):
-    """Key range"""
+    """Key range
+
+    The --start-key and --end-key options, together with --keyspace for API V2.
+    """
 
     keyspace: Annotated[
         str | None,
@@ -114,8 +126,8 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             "--keyspace",
             metavar="ID|NAME",
             help=(
-                "Use only this API V2 keyspace. --start-key and --end-key are then relative "
-                "to it. A keyspace name requires --pd."
+                "Use only the keys in this API V2 keyspace. Write --start-key and --end-key "
+                "without the keyspace prefix. A keyspace name requires --pd."
             ),
         ),
     ] = None
@@ -139,7 +151,12 @@ class KeysOfKeyspace(KeyOptions, frozen=True):
             self.window()
 
     def window_of(self, pd: str | None, tls: Tls | None, *, is_raw: bool) -> tuple[bytes, bytes]:
-        """Return the unencoded start and end keys, prefixed with the keyspace if one is set."""
+        """Parse --start-key and --end-key into unencoded keys, and add the prefix of --keyspace if
+        it is set.
+
+        `pd` and `tls` are used to look up a keyspace name in PD. `is_raw` selects the RawKV prefix
+        instead of the transactional one.
+        """
         start, end = self.window()
         if self.keyspace is None:
             return start, end
@@ -190,10 +207,10 @@ def resolve_keyspace_id(
     """
     if not _is_number(keyspace):
         if pd is None:
-            asked = "" if of_backup else "--pd URL, or "
+            pd_hint = "" if of_backup else "--pd URL, or "
             raise UsageError(
                 f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
-                f"{asked}the keyspace ID (see pd-ctl keyspace show name NAME)"
+                f"{pd_hint}the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
         from bkctl.regions.keyspace_names import fetch_keyspace_id
 

@@ -51,7 +51,10 @@ _ASKED_FOR_ANSWERS = frozenset(
 
 
 class Log(OptionGroup, frozen=True):
-    """Settings and output"""
+    """Settings and output
+
+    The logging and help options that every command has.
+    """
 
     log_file: Annotated[
         Path | None,
@@ -70,7 +73,7 @@ class Log(OptionGroup, frozen=True):
             "-q",
             is_eager=True,
             callback=_use_quiet,
-            help="Suppress messages unless the run fails.",
+            help="Print no messages unless the command fails.",
         ),
     ] = False
     help_all: Annotated[

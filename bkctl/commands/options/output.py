@@ -20,7 +20,10 @@ def _use_log_format(log_format: LogFormat) -> LogFormat:
 
 
 class ConfigOptions(OptionGroup, frozen=True):
-    """Settings and output"""
+    """Settings and output
+
+    The options that select the configuration file and the format of log messages.
+    """
 
     config: Annotated[
         Path | None,
@@ -51,7 +54,10 @@ class ConfigOptions(OptionGroup, frozen=True):
 
 
 class Output(ConfigOptions, frozen=True):
-    """Settings and output"""
+    """Settings and output
+
+    The --json option, together with --config and --log-format.
+    """
 
     json: Annotated[
         bool, option("--json", help="Print the result as one JSON document on stdout.")

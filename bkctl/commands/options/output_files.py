@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 class SstFiles(OptionGroup, frozen=True):
-    """Backup files"""
+    """Backup files
+
+    The options that set the compression and maximum size of a backup's SST files.
+    """
 
     compression: Annotated[
         str,
@@ -36,7 +39,10 @@ class SstFiles(OptionGroup, frozen=True):
         bool,
         option(
             "--recompress",
-            help="Recompress every data block, even blocks that could be copied unchanged.",
+            help=(
+                "Recompress every SST data block. By default, blocks that need no changes "
+                "are copied without recompression."
+            ),
         ),
     ] = False
     sst_max_size: Annotated[

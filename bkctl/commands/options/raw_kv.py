@@ -19,7 +19,10 @@ class ApiVersionName(str, Enum):
 
 
 class Raw(OptionGroup, frozen=True):
-    """RawKV"""
+    """RawKV
+
+    The options for reading a store that holds RawKV data instead of transactional data.
+    """
 
     raw: Annotated[
         bool,
@@ -51,7 +54,10 @@ class Raw(OptionGroup, frozen=True):
 
 
 class RawOfVersion(Raw, frozen=True):
-    """RawKV"""
+    """RawKV
+
+    The --raw and --cf options, together with --api-version.
+    """
 
     api_version: Annotated[
         ApiVersionName | None,

@@ -22,7 +22,7 @@ RegionMapFrom = Annotated[
         metavar="FILE|pd|store|none",
         help=(
             "Where to get the list of Regions: a JSON file exported from PD, 'pd' (query --pd), "
-            "'store' (the store's own records), or 'none' (treat all keys as one Region)."
+            "'store' (the store's Region metadata), or 'none' (treat all keys as one Region)."
         ),
     ),
 ]
@@ -56,9 +56,11 @@ def naming_region_map(choice: str) -> Iterator[None]:
 def region_map_loader(
     choice: str, store_id: int | None = None, pd: str | None = None, tls: Tls | None = None
 ) -> Callable[[RecordSource], tuple[RegionMap, list[Skipped]]]:
-    """Return a function that reloads the Region map on every call.
+    """Return a function that loads the list of Regions from the source in `choice`, the value of
+    --region-map.
 
-    A pipe can be read only once, so its map is cached.
+    The function takes the open TiKV store, and returns the same tuple as `load_region_map`. It
+    reloads the list on every call, unless the source is a pipe, which can be read only once.
     """
     kept: list[tuple[RegionMap, list[Skipped]]] = []
 

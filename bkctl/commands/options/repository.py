@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class Repository(OptionGroup, frozen=True):
-    """Repository"""
+    """Repository
+
+    The --storage option, which locates the directory or bucket that holds the backups.
+    """
 
     storage: Annotated[
         str | None,
@@ -61,7 +64,10 @@ OfStore = Annotated[
 
 
 class Backups(Repository, frozen=True):
-    """Repository"""
+    """Repository
+
+    The --storage option, together with --store-id to select one TiKV store's backups.
+    """
 
     store_id: OfStore = None
 

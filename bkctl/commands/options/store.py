@@ -28,16 +28,19 @@ class Recovery(str, Enum):
 
 
 class SourceAccess(OptionGroup, frozen=True):
-    """Reading stores"""
+    """Reading stores
+
+    The options that control how TiKV data directories are opened, and which of their data is used.
+    """
 
     allow_minority: Annotated[
         bool,
         option(
             "--allow-minority",
             help=(
-                "Include Regions without a Raft quorum, which may be missing recent writes. "
-                "A quorum is a majority of the Region's voters among the stores that are "
-                "read."
+                "Include Regions without a Raft quorum, which may be missing recent writes. A "
+                "Region has a quorum if the stores that bkctl reads hold a majority of its "
+                "voting replicas."
             ),
         ),
         COMPARED,
@@ -47,8 +50,8 @@ class SourceAccess(OptionGroup, frozen=True):
         option(
             "--raft-log",
             help=(
-                "Which Raft log entries to apply when reading a store: those known to be "
-                "committed, all, or none (ignore)."
+                "Which Raft log entries to include if TiKV has not applied them yet: those known "
+                "to be committed, all of them, or none (ignore)."
             ),
         ),
         COMPARED,
@@ -78,8 +81,8 @@ class SourceAccess(OptionGroup, frozen=True):
         option(
             "--recovery",
             help=(
-                "How to handle a corrupt end of the WAL or MANIFEST: fail (strict), or use the "
-                "records before it (point-in-time)."
+                "What to do if the end of the store's WAL or MANIFEST is corrupt: fail (strict), "
+                "or use the records before the corruption (point-in-time)."
             ),
         ),
         COMPARED,
@@ -105,9 +108,13 @@ class SourceAccess(OptionGroup, frozen=True):
         salvages: bool = False,
         store_id: int | None = None,
     ) -> list[SourceOptions]:
-        """Return the settings for opening each TiKV store in `stores`, expanding glob patterns.
+        """Return the settings for opening each TiKV store in `stores`, a list of paths or glob
+        patterns.
 
-        `name` is the option that supplied the paths, for use in messages.
+        - `name`: the option that supplied the paths, for use in messages.
+        - `api_version`: the value of --api-version as a number, or None to read it from the store.
+        - `salvages`: whether to skip corrupt data instead of failing (--skip-damaged).
+        - `store_id`: the value of --store-id, or None to read it from the store.
         """
         from bkctl.store.open_store import SourceOptions
 
@@ -143,9 +150,9 @@ Dbs = Annotated[
         "--db",
         metavar="PATH",
         help=(
-            "TiKV data directory to read. Its db/ subdirectory also works, or any RocksDB "
-            "directory with --raw. To read several stores of one cluster, repeat the option "
-            "or use a pattern ('DIR/tikv*')."
+            "TiKV data directory to read. You can also specify its db/ subdirectory or, with "
+            "--raw, any RocksDB directory. To read several stores of one cluster, repeat the "
+            "option or use a pattern ('DIR/tikv*')."
         ),
     ),
 ]
@@ -155,7 +162,10 @@ More = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[PATH]...",
-        help="Additional store directories, so that an unquoted --db /mnt/tikv* works.",
+        help=(
+            "Additional store directories, treated like --db. They let you write an unquoted "
+            "pattern, such as --db /mnt/tikv*, which the shell expands into several paths."
+        ),
     ),
 ]
 
@@ -177,8 +187,10 @@ def _stores_at(name: str, path: Path) -> list[Path]:
 
     if not (found := stores_in(path)):
         return [path]
-    shown = ", ".join(each.name for each in found)
-    notify(f"{name} {path}: contains {len(found)} stores, which are read as one cluster: {shown}")
+    store_names = ", ".join(each.name for each in found)
+    notify(
+        f"{name} {path}: contains {len(found)} stores, which are read as one cluster: {store_names}"
+    )
     return found
 
 

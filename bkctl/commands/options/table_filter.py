@@ -15,9 +15,10 @@ Filter = Annotated[
         "--filter",
         metavar="DB.TABLE",
         help=(
-            "Include only tables that match this pattern, such as 'shop.*'. Uses br's "
-            "syntax: 'db.*', '!db.log_*', '/^a/./b$/', @FILE. If repeated, the last matching "
-            "pattern wins."
+            "Include only tables that match this pattern, such as 'shop.*'. The syntax is br's: "
+            "'!shop.log_*' excludes tables, '/^a/./b$/' uses regular expressions, and @FILE "
+            "reads patterns from a file. If the option is repeated, the last matching pattern "
+            "wins."
         ),
     ),
 ]

@@ -17,7 +17,10 @@ from bkctl.ui.terminal import log
 
 
 class Window(OptionGroup, frozen=True, dict=True):
-    """Time range"""
+    """Time range
+
+    The --start-ts and --end-ts options, which select the commits that a backup contains.
+    """
 
     start_ts: Annotated[
         int | None,
@@ -57,7 +60,9 @@ class Window(OptionGroup, frozen=True, dict=True):
 
     @property
     def ends_by_clock(self) -> bool:
-        """Whether the end timestamp is derived from this machine's clock."""
+        """Whether --end-ts is omitted, `now` or a relative time, and so depends on this machine's
+        clock.
+        """
         return self.end_ts is None or isinstance(self.end_ts, FromClock)
 
     def check(self) -> None:

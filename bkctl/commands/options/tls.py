@@ -11,7 +11,10 @@ from bkctl.commands.framework.option_groups import OptionGroup
 
 
 class TlsOptions(OptionGroup, frozen=True):
-    """TLS to the cluster"""
+    """TLS to the cluster
+
+    The options that name the certificate and key files for TLS connections to PD and TiKV.
+    """
 
     ca: Annotated[
         Path | None,

@@ -52,7 +52,8 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
         return raw_key
     if key_format is KeyFormat.TABLE and text:
         raise UsageError(
-            f"{text!a} is not a table key; write it like t100, t100_r625 or t100_i2_0380"
+            f"{text!a} is not a table key; write it like t100, t100_r625 or t100_i2_0380 (t is "
+            "followed by the table ID, r by the row ID, and i by the index ID)"
         )
     digits = text[2:] if text[:2] in ("0x", "0X") else text
     if not _HEX.fullmatch(digits):
@@ -107,8 +108,8 @@ def _unescape(match: re.Match[bytes]) -> bytes:
         number = int(escape[1:], 16) if escape[:1] == b"x" else int(escape, 8)
         if number <= 0xFF:
             return bytes([number])
-    shown = os.fsdecode(match[0])
+    sequence = os.fsdecode(match[0])
     raise UsageError(
-        f"{ascii(shown)[1:-1]} is not a valid escape sequence; write \\xNN, \\NNN in octal up to "
-        "\\377, \\n or \\\\"
+        f"{ascii(sequence)[1:-1]} is not a valid escape sequence; write \\xNN, \\NNN in octal "
+        "up to \\377, \\n or \\\\"
     )

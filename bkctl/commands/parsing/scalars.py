@@ -42,7 +42,12 @@ class _FastCoercion:
     """
 
     def coerce(self, value: Any, param: Any, ctx: Any) -> Any:
-        """Convert a raw option value to its declared type, falling back to Typer."""
+        """Convert the text of the command-line option or argument `param` to the type that it is
+        declared with.
+
+        Simple values are converted here, and all others by Typer. Raise `typer.BadParameter` if the
+        value is invalid.
+        """
         is_list = param.multiple or param.nargs == -1
         if value is None:
             return () if is_list else None
@@ -90,15 +95,15 @@ def _describe_invalid(value: Any, kind: Any, info: Any) -> str:
 
     For other types, return an empty string, so that Typer's own message is used.
     """
-    shown = ascii(str(value)[:60])
+    quoted_value = ascii(str(value)[:60])
     if isinstance(kind, type) and issubclass(kind, Enum):
-        return f"{shown} is not one of {', '.join(str(each.value) for each in kind)}"
+        return f"{quoted_value} is not one of {', '.join(str(each.value) for each in kind)}"
     if kind is bool:
-        return f"{shown} is neither true nor false"
+        return f"{quoted_value} is neither true nor false"
     if kind is int:
         most = " or more" if info.max is None else f" to {info.max}"
         limits = "" if info.min is None else f" ({info.min}{most})"
-        return f"{shown} is not a valid integer{limits}"
+        return f"{quoted_value} is not a valid integer{limits}"
     return ""
 
 

@@ -73,7 +73,7 @@ def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidat
 
     The caller filters them by what the user has typed so far.
     """
-    command, given = _command_of(ctx, group, words[:-1])
+    command, given = _find_subcommand(ctx, group, words[:-1])
     current = words[-1]
     parameters = command.get_params(ctx)
     before = given[-1] if given else ""
@@ -93,18 +93,18 @@ def _candidates(ctx: Any, group: Any, words: Sequence[str]) -> Iterator[Candidat
                 yield from _values(command, parameter, words)
 
 
-def _command_of(ctx: Any, group: Any, words: Sequence[str]) -> tuple[Any, Sequence[str]]:
+def _find_subcommand(ctx: Any, group: Any, words: Sequence[str]) -> tuple[Any, Sequence[str]]:
     """Find the subcommand in the typed `words`, and return it with the words that follow it.
 
     If no subcommand has been typed yet, return the top-level command `group` and all words.
     """
-    parameters, value_of = group.get_params(ctx), None
+    parameters, pending_option = group.get_params(ctx), None
     for position, word in enumerate(words):
-        if value_of is None and word in group.list_commands(ctx):
+        if pending_option is None and word in group.list_commands(ctx):
             return group.get_command(ctx, word), words[position + 1 :]
-        is_value = value_of is not None
-        value_of = None if is_value or "=" in word else _option(parameters, word)
-        value_of = value_of if _takes_value(value_of) else None
+        is_value = pending_option is not None
+        pending_option = None if is_value or "=" in word else _option(parameters, word)
+        pending_option = pending_option if _takes_value(pending_option) else None
     return group, words
 
 
@@ -131,7 +131,10 @@ def _purpose(parameter: Any) -> str:
 
 
 def _values(command: Any, parameter: Any, words: Sequence[str]) -> Iterator[Candidate]:
-    """Yield the possible values of a parameter, or nothing if it accepts any value."""
+    """Yield the tab completions for the value of a command's option or argument.
+
+    Yield nothing if `parameter` accepts any value. `words` is the command line typed so far.
+    """
     descriptor = getattr(parameter, "type_descriptor", None)
     kind = descriptor.annotation if descriptor else None
     metavar = (parameter.metavar or "").strip("[].")
@@ -157,10 +160,10 @@ def _backups(command: str, words: Sequence[str], is_complete: bool) -> list[str]
 
     `is_complete` selects either the complete backups or the unfinished ones.
     """
-    url = _given("--storage", words) or os.environ.get("BKCTL_STORAGE")
+    url = _typed_value("--storage", words) or os.environ.get("BKCTL_STORAGE")
     try:
         if url is None:
-            config = _given("--config", words) or os.environ.get("BKCTL_CONFIG")
+            config = _typed_value("--config", words) or os.environ.get("BKCTL_CONFIG")
             url = setting_in_file(command, "storage", Path(config) if config else None)
         place = re.sub("^(local|file)://", "", url or "")
         if not place or "://" in place:
@@ -177,7 +180,7 @@ def _backups(command: str, words: Sequence[str], is_complete: bool) -> list[str]
     ]
 
 
-def _given(option: str, words: Sequence[str]) -> str | None:
+def _typed_value(option: str, words: Sequence[str]) -> str | None:
     """Return the value of `option` in the partly typed command line, or None if it is absent."""
     for position, word in enumerate(words[:-1]):
         name, equals, value = word.partition("=")

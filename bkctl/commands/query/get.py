@@ -64,7 +64,10 @@ Key = Annotated[
 
 
 class BackupChoice(Backups, frozen=True):
-    """Repository"""
+    """Repository
+
+    The --storage and --store-id options, together with --at to select a backup by time.
+    """
 
     at: Annotated[
         int | None,
@@ -83,7 +86,13 @@ Backup = Annotated[
 ]
 FormatOfKey = Annotated[
     KeyFormat,
-    option("--key-format", help="Format of the KEY argument. An escaped key looks like a\\x00b."),
+    option(
+        "--key-format",
+        help=(
+            "Format of the KEY argument. The formats are hex (hexadecimal), escaped (text such "
+            "as a\\x00b), raw (literal text) and table (a TiDB key such as t100_r7)."
+        ),
+    ),
 ]
 Keyspace = Annotated[
     str | None,
@@ -116,7 +125,7 @@ def get(
     if has_name := is_named(key, key_format):
         check_no_keyspace(keyspace)
     elif not (raw_key := parse_key(key, key_format)):
-        raise UsageError("KEY is empty; specify the key to read")
+        raise UsageError("the KEY argument is empty; specify the key to read")
     cipher = encryption.cipher()
     with backups.open(cipher) as storage:
         reader = open_chain(storage, backup, backups.at, store_id=backups.store_id, cipher=cipher)
@@ -157,16 +166,18 @@ def check_choice(backup: str | None, at: int | None) -> None:
 
 
 def warn(reader: ChainReader) -> None:
-    """Warn about backups that were skipped when the backup chain was selected."""
+    """Warn about backups that were skipped, because they are corrupt or cover different data, when
+    `reader` selected the backup to read.
+    """
     warn_of_skipped(reader.passed_over, reader.warnings)
 
 
 def with_rows(reader: ChainReader, found: Iterable[Answer]) -> Iterator[Entry]:
-    """Decode the keys and values that were read from a backup into TiDB rows, and yield the
-    entries.
+    """Yield each key-value pair in `found` together with the TiDB row that it decodes to, if any.
 
-    If a table's rows cannot be decoded, the reason is logged once. As a side effect, later messages
-    show the backup's table names instead of table IDs.
+    `reader` is the backup chain that the pairs were read from, and supplies the table schemas. If a
+    table's rows cannot be decoded, the reason is logged once. As a side effect, later messages show
+    the backup's table names instead of table IDs.
     """
     from bkctl.repository.read.row_decoder import RowReader
 

@@ -37,7 +37,9 @@ Exit codes: 0 success, even without backups; 1 failure; 2 invalid option;
 def list_(
     *, backups: Backups, html: page_options.Html = None, encryption: Encryption, output: Output
 ) -> None:
-    """List backups."""
+    """Run `bkctl list`: print the backups in a repository as text or JSON, or write them to an HTML
+    page.
+    """
     from bkctl.repository.catalog.listing import read_catalog
     from bkctl.ui.reports import catalogs
 

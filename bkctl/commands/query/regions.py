@@ -106,7 +106,9 @@ def regions(
     access: SourceAccess,
     output: Output,
 ) -> None:
-    """Print or check regions."""
+    """Run `bkctl regions`: print the Regions or Raft status of TiKV stores, or check a list of
+    Regions for overlaps, gaps and invalid keys.
+    """
     db = [*(db or ()), *(more or ())]
     if not db and region_map is None:
         raise UsageError(
@@ -164,12 +166,12 @@ def _show_cluster(
     from bkctl.commands.query.regions_cluster import collect_cluster_regions, show_cluster
 
     with open_stores(openings, chooses=True, allow_minority=allow_minority) as stores:
-        shown = collect_cluster_regions(stores)
+        cluster_regions = collect_cluster_regions(stores)
         chosen = stores.regions
     if is_check and chosen is not None:
         _check(chosen.region_map, is_raw, as_json)
     else:
-        show_cluster(shown, is_raw=is_raw, as_json=as_json)
+        show_cluster(cluster_regions, is_raw=is_raw, as_json=as_json)
 
 
 def _show_raft(openings: list[SourceOptions], allow_minority: bool, as_json: bool) -> None:
@@ -233,9 +235,10 @@ def _replica_document(replica_status: ReplicaStatus) -> dict[str, object]:
 
 
 def _print(loaded: RegionMap, skipped: list[Skipped]) -> None:
-    """Print a store's Regions in PD's JSON format, including overlapping and duplicate ones.
+    """Print the Regions in `loaded` in PD's JSON format, including overlapping and duplicate ones.
 
-    For the Regions in `skipped`, only a count per reason is logged.
+    `skipped` lists the Regions whose data the store does not hold. For those, only a count per
+    reason is logged.
     """
     from bkctl.regions import pd
 

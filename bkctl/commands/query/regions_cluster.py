@@ -28,8 +28,9 @@ _SKIPPED = ("region_id", "reason", "start_key", "end_key")
 class Shown(Struct, frozen=True):
     """The data that `bkctl regions` prints for a cluster.
 
-    `rows` has the Regions in key order, and `skipped` has the Regions that were left out. `gaps`
-    has the ranges of encoded keys that no store covers.
+    - `rows`: the Regions in key order, each with the store that a backup would read it from.
+    - `skipped`: the Regions that a backup would skip, with the reason.
+    - `gaps`: the ranges of encoded keys that no store covers.
     """
 
     rows: tuple[ClusterRow, ...]
@@ -66,25 +67,29 @@ def collect_cluster_regions(stores: Stores) -> Shown:
     return Shown(tuple(rows), (*chosen.skipped, *region_map.skipped), left.ranges)
 
 
-def show_cluster(shown: Shown, *, is_raw: bool, as_json: bool) -> None:
+def show_cluster(cluster_regions: Shown, *, is_raw: bool, as_json: bool) -> None:
     """Print a cluster's Regions as text or JSON.
 
     `is_raw` says that the cluster holds RawKV data. It changes how keys are shown in text, but not
     in JSON.
     """
     if as_json:
-        print_json_lists(_lists(shown))
+        print_json_lists(_lists(cluster_regions))
     else:
-        gaps = [(gap.start_key, gap.end_key) for gap in shown.gaps]
-        print_cluster(Page.of_stdout(), shown.rows, shown.skipped, gaps, is_raw=is_raw)
+        gaps = [(gap.start_key, gap.end_key) for gap in cluster_regions.gaps]
+        print_cluster(
+            Page.of_stdout(), cluster_regions.rows, cluster_regions.skipped, gaps, is_raw=is_raw
+        )
 
 
-def _lists(shown: Shown) -> Iterator[tuple[str, OutputRows]]:
-    yield "regions", OutputRows(_COLUMNS, map(_entry, shown.rows))
-    refused = ((row.region.id, *row.refusal) for row in shown.rows if row.refusal is not None)
+def _lists(cluster_regions: Shown) -> Iterator[tuple[str, OutputRows]]:
+    yield "regions", OutputRows(_COLUMNS, map(_entry, cluster_regions.rows))
+    refused = (
+        (row.region.id, *row.refusal) for row in cluster_regions.rows if row.refusal is not None
+    )
     yield "refused", OutputRows(_REFUSED, refused)
-    yield "skipped", OutputRows(_SKIPPED, map(_skipped_entry, shown.skipped))
-    gaps = ((_hex(gap.start_key), _hex(gap.end_key)) for gap in shown.gaps)
+    yield "skipped", OutputRows(_SKIPPED, map(_skipped_entry, cluster_regions.skipped))
+    gaps = ((_hex(gap.start_key), _hex(gap.end_key)) for gap in cluster_regions.gaps)
     yield "gaps", OutputRows(("start_key", "end_key"), gaps)
 
 

@@ -74,7 +74,7 @@ def scan(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Read keys and print them."""
+    """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
     from bkctl.repository.read.chain_reader import open_chain
 
     check_choice(backup, backups.at)
@@ -87,7 +87,7 @@ def scan(
             start, end = keys.resolve_named_range(reader.named_keys(*keys.named))
         else:
             start, end = keys.window_of(None, None, is_raw=reader.newest[1].is_raw_kv)
-        found = _Found(reader, start, end, limit)
+        found = _LimitedScan(reader, start, end, limit)
         if output.json:
             _print_json(found)
         else:
@@ -97,7 +97,7 @@ def scan(
             raise typer.Exit(NOT_COVERED)
 
 
-class _Found:
+class _LimitedScan:
     """A scan of a key range in a backup chain that stops after `limit` keys.
 
     After the scan, it can report which key ranges remain unread and which ones no backup covers.
@@ -134,7 +134,7 @@ class _Found:
         return [] if self.next_key is None else [(self.next_key, self._end)]
 
 
-def _print(found: _Found) -> None:
+def _print(found: _LimitedScan) -> None:
     from bkctl.ui.reports.key_values import pair_line
 
     page = Page.of_stdout()
@@ -157,7 +157,7 @@ def _format_key_argument(raw_key: bytes) -> str:
     return shlex.quote(describe_key(raw_key))
 
 
-def _print_json(found: _Found) -> None:
+def _print_json(found: _LimitedScan) -> None:
     from bkctl.ui.reports.key_values import PAIR_COLUMNS, pair_rows
 
     def lists() -> Iterator[tuple[str, OutputRows]]:

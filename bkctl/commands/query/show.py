@@ -32,7 +32,10 @@ Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option;
 """
 
 Name = Annotated[
-    str, typer.Argument(metavar="[NAME]", help="Name of the backup to show (default: latest).")
+    str,
+    typer.Argument(
+        metavar="[NAME]", help="Name of the backup to show, or latest for the newest one."
+    ),
 ]
 
 
@@ -44,7 +47,9 @@ def show(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Show one backup."""
+    """Run `bkctl show`: print one backup's time range, statistics and files, or write them to an
+    HTML page.
+    """
     from bkctl.repository.read.details import inspect_backup
     from bkctl.ui.reports import backups as pages
 

@@ -55,8 +55,8 @@ def tso(
     output: Output,
 ) -> None:
     """Print each value both as a TSO and as a time."""
-    asked = ["now" if value == "-" else value for value in values or ["now"]]
-    converted = [_Converted(value, parse_timestamp(value)) for value in asked]
+    inputs = ["now" if value == "-" else value for value in values or ["now"]]
+    converted = [_Converted(value, parse_timestamp(value)) for value in inputs]
     if output.json:
         print_json([entry.as_json() for entry in converted])
         return

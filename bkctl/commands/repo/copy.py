@@ -82,7 +82,9 @@ def copy(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Copy backups and report the result for each."""
+    """Run `bkctl copy`: copy backups from one repository to another, and print the result for each
+    backup.
+    """
     from bkctl.maintain.copy.copy import plan_copy
     from bkctl.maintain.copy.plan import CopyRequest
     from bkctl.ui.reports.copies import copy_document, print_copies
@@ -110,7 +112,11 @@ def copy(
 
 
 def _record_outcome(document: object, result: CopyResult) -> None:
-    """Log each backup's result, and record the totals for hooks and metrics."""
+    """Log whether each backup was copied, and record the totals for the user's hooks and the
+    metrics file.
+
+    `document` is the command's JSON output.
+    """
     copied = [backup for backup in result.backups if backup.state.value == "copied"]
     for each in result.backups:
         log.detail(

@@ -59,7 +59,9 @@ def delete(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Delete backups."""
+    """Run `bkctl delete`: remove the named backups from a repository, or only list them in a dry
+    run.
+    """
     from bkctl.repository.retention.delete import plan_deletion
     from bkctl.ui.reports.prunes import removal_document
 

@@ -90,7 +90,9 @@ def merge(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Merge a backup chain and report the result."""
+    """Run `bkctl merge`: combine a full backup and its incremental backups into a new full backup,
+    and print the result.
+    """
     from bkctl.maintain.merge.merge import MergeRequest, plan_merge
 
     cipher = encryption.cipher()

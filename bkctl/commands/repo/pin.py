@@ -25,7 +25,7 @@ invalid option, nothing was changed; 6 another run holds the repository lock;
 
 
 def pin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
-    """Pin backups."""
+    """Run `bkctl pin`: protect the named backups from `bkctl prune` and `bkctl delete`."""
     mark(
         backups,
         names,

@@ -31,9 +31,11 @@ def mark(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Apply `change` to the pins and tags of the named backups, and print the result.
+    """Update the tags or the pinned (protected from deletion) state of the named backups, and print
+    the new state.
 
-    Every backup must exist and be complete; otherwise none is changed.
+    `change` is a function that takes a backup's current pinned state and tags, and returns the new
+    ones. Every backup must exist and be complete; otherwise none is changed.
     """
     from bkctl.repository.backup_dir.pins_tags import change_marks, changed
     from bkctl.repository.catalog.listing import open_backup, read_catalog

@@ -49,7 +49,10 @@ prune leaves only valid backups, and the next prune finishes it.
 
 
 class Keep(OptionGroup, frozen=True):
-    """Retention rules"""
+    """Retention rules
+
+    The --keep-* options, which select the backups that `bkctl prune` keeps.
+    """
 
     keep_last: Annotated[
         int | None,
@@ -92,8 +95,8 @@ class Keep(OptionGroup, frozen=True):
             "--keep-within",
             metavar="SPAN",
             help=(
-                "Keep backups that are at most this much older than the newest backup, such "
-                "as 30d. Units: s, m, h, d, w."
+                "Keep all backups within this time span before the newest backup, such as 30d. "
+                "Units: s, m, h, d, w."
             ),
         ),
     ] = None
@@ -146,8 +149,9 @@ AssumeDropped = Annotated[
     options.option(
         "--assume-dropped",
         help=(
-            "Treat a table as dropped if a newer br backup has its database but not the table. "
-            "Older br backups are then not kept only because they contain that table."
+            "Assume that a table was dropped if a newer br backup has its database but not the "
+            "table. This lets prune remove older br backups that it would otherwise keep for "
+            "that table."
         ),
     ),
 ]
@@ -165,7 +169,9 @@ def prune(
     encryption: Encryption,
     output: Output,
 ) -> None:
-    """Remove old backups and abandoned unfinished backups."""
+    """Run `bkctl prune`: remove the backups that no --keep option retains, and abandoned unfinished
+    backups.
+    """
     from bkctl.repository.retention.prune import plan_prune
     from bkctl.ui.reports.prunes import prune_document
 

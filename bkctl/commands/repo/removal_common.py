@@ -51,9 +51,10 @@ def remove(
     as_json: bool,
     wait_lock: int | None = None,
 ) -> None:
-    """Delete the backups that `make_plan` selects, and print the result.
+    """Delete the backups that the function `make_plan` selects, and print which ones were deleted.
 
-    The plan is built and executed while the repository lock is held.
+    The plan is built and executed while the repository lock is held. `command` is "prune" or
+    "delete", and `document` is a function that builds the JSON output.
     """
     from bkctl.repository.locking.lock import repository_lock
     from bkctl.repository.retention.prune import execute_plan

@@ -53,7 +53,9 @@ def tag(
     wait_lock: WaitLock = None,
     output: Output,
 ) -> None:
-    """Change the tags of backups."""
+    """Run `bkctl tag`: add, remove or replace the tags (user-defined labels) of
+    the named backups.
+    """
     from bkctl.repository.backup_dir.pins_tags import Marks, check_tag
 
     if not (add or remove or set_):

@@ -23,7 +23,7 @@ invalid option, nothing was changed; 6 another run holds the repository lock;
 
 
 def unpin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
-    """Unpin backups."""
+    """Run `bkctl unpin`: let `bkctl prune` and `bkctl delete` remove the named backups again."""
     mark(
         backups,
         names,

@@ -109,8 +109,8 @@ SubsetOption = Annotated[
         "--subset",
         metavar="PART",
         help=(
-            "Read only a subset of the backup files: 2/7 is the second of seven subsets, and "
-            "5% is a different 5% each day."
+            "Read only a subset of the backup files, to spread verification over several runs. "
+            "2/7 reads the second of seven subsets, and 5% reads a different 5% each day."
         ),
     ),
 ]
@@ -166,7 +166,9 @@ def verify(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Verify backups and print the problems that were found."""
+    """Run `bkctl verify`: check backups for corruption, optionally compare them with TiKV stores,
+    and print the problems.
+    """
     from bkctl.maintain.verify.verifier import Verifier, failed_verification
     from bkctl.ui.progress.listeners import make_listener
 
@@ -209,7 +211,11 @@ def verify(
 
 
 def _record_outcome(found: list[Verification], document: object) -> None:
-    """Log each backup's result, and record the totals for hooks and metrics."""
+    """Log whether each backup passed verification, and record the totals for the user's hooks and
+    the metrics file.
+
+    `document` is the command's JSON output.
+    """
     for each in found:
         fields = {"name": each.name, "status": each.status, "files": each.files}
         log.detail(
@@ -282,13 +288,13 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
     from bkctl.maintain.verify.subset import parse_subset
 
     try:
-        part = parse_subset(text, time.time())
+        subset = parse_subset(text, time.time())
     except UsageError as e:
         raise UsageError(f"--subset: {e}") from None
     if level is Level.SIZE or is_against:
-        given = "--against compares all keys" if is_against else "--level size reads no file"
-        raise UsageError(f"{given}, so --subset does not apply; remove --subset")
-    return part
+        conflict = "--against compares all keys" if is_against else "--level size reads no file"
+        raise UsageError(f"{conflict}, so --subset does not apply; remove --subset")
+    return subset
 
 
 def _exit_code(found: list[Verification]) -> int:
@@ -336,10 +342,10 @@ def _print_differences(page: Page, found: Verification) -> None:
     count = format_count(differences.total, "key")
     page.line(f"  {count} differ{'s' if differences.total == 1 else ''} from the store")
     for difference in differences.first:
-        shown = describe_key(difference.raw_key, "(empty)")
+        key_description = describe_key(difference.raw_key, "(empty)")
         why = difference.cause.phrase if difference.cause is not None else ""
         what = f"{difference.what}: {why}" if why else difference.what
-        page.line(f"    {key_in_hex(difference.raw_key)} ({shown}): {what}")
+        page.line(f"    {key_in_hex(difference.raw_key)} ({key_description}): {what}")
     for cause, total in (differences.causes or {}).items():
         page.line(f"  {total:,} of them: {cause.phrase or 'the cause is unknown'}")
     for line in _describe_later_changes(differences.since):

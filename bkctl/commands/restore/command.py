@@ -112,14 +112,18 @@ Partial = Annotated[
     option(
         "--partial",
         help=(
-            "Allow restoring a partial backup, which omits the keys that a corrupt store had lost."
+            "Allow restoring a partial backup, which was taken from a corrupt store with "
+            "--skip-damaged and is missing the unreadable keys."
         ),
     ),
 ]
 
 
 class Directory(OptionGroup, frozen=True):
-    """Restore into a directory"""
+    """Restore into a directory
+
+    The options for restoring a backup into a standalone RocksDB directory.
+    """
 
     to: Annotated[
         Path | None,
@@ -135,7 +139,10 @@ class Directory(OptionGroup, frozen=True):
 
 
 class Fetching(OptionGroup, frozen=True):
-    """Downloading backup files"""
+    """Downloading backup files
+
+    The options that control how a restore downloads and verifies the backup's files.
+    """
 
     no_verify: Annotated[
         bool, option("--no-verify", help="Do not verify backup files before restoring them.")
@@ -146,7 +153,10 @@ class Fetching(OptionGroup, frozen=True):
             "--jobs",
             metavar="N",
             min=1,
-            help="Number of files to process in parallel (default: 4, at most 4 per core).",
+            help=(
+                "Number of files to download and verify in parallel. Default: 4. A value "
+                "above 4 per CPU core is lowered to that limit."
+            ),
         ),
     ] = None
     rate_limit: Annotated[
@@ -181,7 +191,9 @@ def restore(
     progress: Progress = ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Restore a backup and report the result."""
+    """Run `bkctl restore`: restore a backup into a RocksDB directory, a TiKV cluster or a running
+    TiDB, and print the result.
+    """
     from bkctl.restore.plan import DEFAULT_JOBS, RestoreRequest
 
     given = [choice for choice in (backup, name, backups.at) if choice is not None]

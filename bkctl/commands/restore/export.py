@@ -74,8 +74,8 @@ locks; 5 the backup is corrupt; 6 another run is writing to --to; 7 some Regions
 had no Raft quorum (--allow-minority); 8 rows were skipped (--skip-damaged), or
 some tables cannot be exported; 129/130/143 interrupted.
 """
-_OF_BACKUPS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
-_OF_STORES = frozenset(
+_BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
+_STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
     | {"master_key"}
 )
@@ -98,7 +98,7 @@ class Format(str, Enum):
 
 
 class Codec(str, Enum):
-    """How files are compressed."""
+    """The compression algorithm of exported files."""
 
     NONE = "none"
     ZSTD = "zstd"
@@ -121,7 +121,10 @@ Names = Annotated[
 
 
 class Files(OptionGroup, frozen=True):
-    """Output files"""
+    """Output files
+
+    The options that set the location, format, size and compression of exported files.
+    """
 
     to: Annotated[
         str | None,
@@ -158,7 +161,14 @@ class Files(OptionGroup, frozen=True):
         ),
     ] = "UTC"
     key_format: Annotated[
-        KeysAs, option("--key-format", help="Output format of keys that belong to no TiDB table.")
+        KeysAs,
+        option(
+            "--key-format",
+            help=(
+                "How to write keys that belong to no TiDB table, such as RawKV keys: in "
+                "hexadecimal, as text with backslash escapes, or unchanged (raw)."
+            ),
+        ),
     ] = KeysAs.HEX
 
     def codec(self) -> str:
@@ -170,7 +180,8 @@ class Files(OptionGroup, frozen=True):
             return "zstd" if self.format is Format.PARQUET else "none"
         if self.compression is Codec.SNAPPY and self.format is not Format.PARQUET:
             raise UsageError(
-                "--compression snappy requires --format parquet; choose zstd, gzip or none"
+                "--compression snappy requires --format parquet; for CSV or SQL, choose zstd, "
+                "gzip or none"
             )
         return self.compression.value
 
@@ -182,8 +193,8 @@ At = Annotated[
         metavar="TS",
         parser=parse_ts,
         help=(
-            "Export the newest backup up to this time or, with --db, the stores' data as of "
-            "this time."
+            "Export the newest backup that ends at or before this time. With --db, export the "
+            "stores' data as of this time."
         ),
     ),
 ]
@@ -218,7 +229,9 @@ def export(
     progress: options.Progress = options.ProgressMode.AUTO,
     output: Output,
 ) -> None:
-    """Export tables and report the result."""
+    """Run `bkctl export`: write tables from a backup or from TiKV stores to Parquet, CSV or SQL
+    files, and print a summary.
+    """
     request = _request(
         files, tables, access, bounded_jobs(jobs), rate_limit, resume, allow_gaps, skip_damaged
     )
@@ -230,8 +243,8 @@ def export(
     from bkctl.tidb.schema.table_names import TableNames
     from bkctl.ui.progress.listeners import make_listener
 
-    is_of_stores = bool(db) and _is_of_stores(ctx, backups.storage)
-    _check_options(ctx, is_of_stores=is_of_stores)
+    is_from_stores = bool(db) and _is_from_stores(ctx, backups.storage)
+    _check_options(ctx, is_from_stores=is_from_stores)
     folder, name = split_destination(request.to)
     load_backend(folder)
     with (
@@ -241,7 +254,7 @@ def export(
     ):
         destination = Destination(storage, name)
         contents: contextlib.AbstractContextManager[Contents]
-        if db and is_of_stores:
+        if db and is_from_stores:
             request = replace(request, is_now=at is None)
             stores = stores_to_read(
                 request, db, names, at, access, raw, backups.store_id, destination
@@ -270,28 +283,32 @@ def export(
         raise typer.Exit(code)
 
 
-def _is_of_stores(ctx: typer.Context, storage: str | None) -> bool:
+def _is_from_stores(ctx: typer.Context, storage: str | None) -> bool:
     """Return True to export from TiKV stores (--db), or False to export from a backup (--storage).
 
     If both options are set, the one on the command line overrides the configured one.
     """
     if storage is None:
         return True
-    by_hand = [name for name in ("db", "storage") if not value_origin(ctx, name)]
-    if len(by_hand) > 1:
+    on_command_line = [name for name in ("db", "storage") if not value_origin(ctx, name)]
+    if len(on_command_line) > 1:
         raise UsageError(
             "--db and --storage cannot be used together; export from either stores or a backup"
         )
-    return by_hand == ["db"]
+    return on_command_line == ["db"]
 
 
-def _check_options(ctx: typer.Context, *, is_of_stores: bool) -> None:
-    """Raise UsageError for a command-line option that does not apply to the export's source."""
-    unread = _OF_BACKUPS if is_of_stores else _OF_STORES
+def _check_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
+    """Raise UsageError for a command-line option that does not apply to the export's source.
+
+    `is_from_stores` is true for an export from TiKV stores (--db), and false for an export from a
+    backup.
+    """
+    unread = _BACKUP_ONLY_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if parameter.name in unread and source is not None and source.name == "COMMANDLINE":
-            what = "stores (--db)" if is_of_stores else "backups (--storage)"
+            what = "stores (--db)" if is_from_stores else "backups (--storage)"
             raise UsageError(
                 f"{parameter.opts[0]} does not apply to an export from {what}; remove it"
             )
@@ -339,7 +356,9 @@ def _request(
 
 
 def exit_code(report: ExportReport) -> int:
-    """Return the exit code for an export's report."""
+    """Return the exit code of `bkctl export`: 0 if the export is complete, or the code for the kind
+    of failure or missing data in `report`.
+    """
     kinds = {failure.kind for failure in report.failures}
     if kinds == {KeyIsLockedError.kind}:
         return _LOCKED

@@ -77,10 +77,12 @@ def stores_to_read(
     store_id: int | None,
     destination: Destination,
 ) -> BackupRequest:
-    """Describe which TiKV stores an export reads and how, in the form of a backup request.
+    """Build the settings for reading the TiKV stores that `bkctl export --db` exports from.
 
-    `db` and `more` are the store paths. `more` is used when the shell expands a --db pattern into
-    several paths.
+    They are returned as a `BackupRequest`, because an export reads stores in the same way as a
+    backup. `db` holds the --db paths, and `more` the extra paths that result when the shell expands
+    a --db pattern. `at` is the timestamp to read at. It defaults to now, or to the original
+    timestamp of a resumed export.
     """
     from bkctl.backup.model.request import BackupRequest
     from bkctl.backup.model.scope import Scope

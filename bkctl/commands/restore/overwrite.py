@@ -24,7 +24,8 @@ AsNew = Annotated[
         "--as-new",
         help=(
             "With --pd, reset data in the running cluster to the backup's state. Rows are "
-            "written as new commits, and keys added since the backup are deleted."
+            "written with a new commit timestamp. Keys in the restored range that were added "
+            "after the backup are deleted."
         ),
     ),
 ]

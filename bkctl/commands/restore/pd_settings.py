@@ -25,14 +25,17 @@ _NOT_IN_BACKUPS = (
 
 
 def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield an error message for each TiDB setting that could not be restored to PD."""
+    """Yield an error message for each TiDB setting, such as a placement policy or resource group,
+    that could not be restored to PD.
+    """
     for each in report.select(Status.FAILED):
         remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
         yield f"cannot restore the {_LABELS[each.kind]} {each.name} to PD: {each.reason}.{remedy}"
 
 
 def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
-    """Yield warnings about TiDB settings that need the user's attention after a restore.
+    """Yield warnings about TiDB settings, such as TiFlash replicas or table TTL, that need the
+    user's attention after a restore.
 
     Settings that PD rejected are reported by `describe_failures` instead.
     """
@@ -75,7 +78,9 @@ def build_document(report: SettingsReport, *, dry_run: bool) -> dict[str, object
 
 
 def print_report(page: Page, report: SettingsReport, *, dry_run: bool) -> None:
-    """Print the settings that were restored to PD, and the SQL that the user must still run."""
+    """Print which TiDB settings, such as placement policies, were restored to PD, and the SQL that
+    the user must run to restore the others.
+    """
     done, verb = (Status.PLANNED, "would be restored") if dry_run else (Status.RESTORED, "restored")
     for kind, label in (
         (SettingKind.RESOURCE_GROUP, "resource groups"),

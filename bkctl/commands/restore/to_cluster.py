@@ -60,7 +60,10 @@ Pd = Annotated[
 
 
 class IntoCluster(OptionGroup, frozen=True):
-    """Restore into a running cluster"""
+    """Restore into a running cluster
+
+    The options for restoring a backup into a running TiKV cluster.
+    """
 
     pd: Pd = None
     as_new: AsNew = False
@@ -102,11 +105,11 @@ class IntoCluster(OptionGroup, frozen=True):
     ] = None
 
     def request(
-        self, what: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
+        self, restore_request: RestoreRequest, pd: str, tls: Tls | None, work_dir: Path | None
     ) -> ClusterRequest:
         """Build the request for a restore into the running cluster whose PD address is `pd`.
 
-        `what` specifies the backup and the data to restore.
+        `restore_request` specifies the backup and the data to restore.
         """
         from bkctl.restore.cluster.run import DEFAULT_REGION_SIZE, ClusterRequest
 
@@ -119,13 +122,13 @@ class IntoCluster(OptionGroup, frozen=True):
         if self.region_size:
             region_size = size("--region-size", self.region_size)
         return ClusterRequest(
-            what,
+            restore_request,
             pd,
             tls,
             into_nonempty=self.into_nonempty,
             resume=self.resume,
             read_back=self.verify,
-            rate_limit=what.rate_limit,
+            rate_limit=restore_request.rate_limit,
             region_size=region_size,
             work_dir=work_dir,
             disable_ttl=self.disable_ttl,
@@ -135,7 +138,12 @@ class IntoCluster(OptionGroup, frozen=True):
 def record_restore_result(
     document: object, plan: RestorePlan, findings: Sequence[Finding], failures: Sequence[str] = ()
 ) -> None:
-    """Record the result of any kind of restore for hooks and metrics."""
+    """Record a restore's result, so that the user's hooks and the metrics file receive it when the
+    command ends.
+
+    `document` is the command's JSON output. `findings` describe corruption in the backup, and
+    `failures` are the messages of other errors.
+    """
     tasks.record_result(
         document,
         name=plan.chain[-1].name,

@@ -50,7 +50,10 @@ TiDb = Annotated[
 
 
 class IntoTidb(OptionGroup, frozen=True):
-    """Restore tables into a running TiDB"""
+    """Restore tables into a running TiDB
+
+    The options for restoring tables from a backup as new tables in a TiDB cluster that is in use.
+    """
 
     tidb: TiDb = None
     rename: Annotated[
@@ -104,7 +107,10 @@ class IntoTidb(OptionGroup, frozen=True):
             return decode_text(read_small(file, _MAX_PASSWORD_BYTES, waits=True)).rstrip("\r\n")
         except (OSError, ValueError) as e:
             why = os_error_reason(e) if isinstance(e, OSError) else "the file is not valid text"
-            raise UsageError(f"--tidb-password-file {file}: {why}") from None
+            raise UsageError(
+                f"--tidb-password-file {file}: {why}; specify a readable text file that "
+                "contains the TiDB password"
+            ) from None
 
 
 def into_tidb(
@@ -198,15 +204,15 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     if end_ts := result.plan.end_ts:
         page.line(f"  as of   {end_ts} ({format_ts(end_ts)})")
     # Tables that need attention are always listed, however many others there are.
-    shown = [
+    listed_tables = [
         each
         for number, each in enumerate(result.tables)
         if number < _MAX_SHOWN or each.problem or each.left_out or each.notes
     ]
-    for each in shown:
+    for each in listed_tables:
         _print_table(page, each)
-    if len(result.tables) > len(shown):
-        page.line(f"  and {len(result.tables) - len(shown):,} more (see --json)")
+    if len(result.tables) > len(listed_tables):
+        page.line(f"  and {len(result.tables) - len(listed_tables):,} more (see --json)")
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
 

@@ -35,9 +35,11 @@ FailedReport = Callable[[BkctlError], "Report | CommandOutcome"]
 class Watchers(Struct, frozen=True):
     """The settings for reporting a command's result to the metrics file and the user's hooks.
 
-    `command` is the prefix of the metric names. `is_raw` is true for a RawKV backup. `makes_backup`
-    is true if the command creates a backup. Such a command reports a `Report`, and any other
-    reports a `CommandOutcome`.
+    - `command`: the command's name, which is the prefix of the metric names.
+    - `hooks`: the values of --metrics-file, --on-success and --on-failure.
+    - `is_raw`: whether the command takes a RawKV backup.
+    - `makes_backup`: whether the command creates a backup. If so, its result is a `Report`;
+      otherwise it is a `CommandOutcome`.
     """
 
     command: str
@@ -132,10 +134,13 @@ class Watch:
 
 @contextlib.contextmanager
 def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
-    """Run a command in the block, then write the metrics file and run the user's hook.
+    """Run a command in the block, then write the metrics file and run the user's --on-success or
+    --on-failure hook.
 
-    An exception from the block is re-raised afterwards. Raise UsageError before the block starts if
-    the metrics file is not writable.
+    The command stores its result in the `report` attribute of the yielded object. If it fails
+    before that, the function `failed` builds a report from the error. An exception from the block
+    is re-raised afterwards. Raise UsageError before the block starts if the metrics file is not
+    writable.
     """
     watch = Watch(watchers, failed)
     error: BaseException | None = None
@@ -150,7 +155,9 @@ def watched(watchers: Watchers, failed: FailedReport) -> Iterator[Watch]:
 
 
 def as_bkctl_error(error: BaseException | None) -> BkctlError:
-    """Convert any exception that ended a run into a `BkctlError` for the report."""
+    """Convert the exception that ended a command into a `BkctlError`, so that the user's hooks and
+    the metrics file can report it.
+    """
     if isinstance(error, BkctlError):
         return error
     if isinstance(error, KeyboardInterrupt):

@@ -25,7 +25,9 @@ _META = "bkctl.watchers"
 
 
 class _CurrentRun:
-    """The outcome that the running command has recorded so far."""
+    """Process-wide storage for the running command's result, which the user's hooks and the metrics
+    file receive when the command ends.
+    """
 
     outcome = CommandOutcome("", "")
 

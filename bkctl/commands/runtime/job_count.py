@@ -16,37 +16,44 @@ def default_jobs() -> int:
     return max(1, min(MAX_DEFAULT_JOBS, cores() // 2))
 
 
-def bounded_jobs(asked: int | None, default: int | None = None) -> int:
+def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:
     """Return the number of worker processes to use.
 
-    `asked` is the value of --jobs. It is limited to four workers per CPU core, with a notice.
-    Without --jobs, return `default` if it is set, and `default_jobs()` if not.
+    `requested_jobs` is the value of --jobs. It is limited to four workers per CPU core, with a
+    notice. Without --jobs, return `default` if it is set, and `default_jobs()` if not.
     """
-    if asked is None:
+    if requested_jobs is None:
         return default or default_jobs()
-    if asked > (most := _bounded(asked)):
+    if requested_jobs > (most := _bounded(requested_jobs)):
         notify(
-            f"--jobs {asked} is lowered to {most}, because bkctl runs at most {JOBS_PER_CORE} "
-            "workers per CPU core"
+            f"--jobs {requested_jobs} is lowered to {most}, because bkctl runs at most "
+            f"{JOBS_PER_CORE} workers per CPU core"
         )
     return most
 
 
-def with_job_count_notice(listener: Listener, asked: int | None) -> Listener:
+def with_job_count_notice(listener: Listener, requested_jobs: int | None) -> Listener:
     """Wrap a progress listener to tell the user if --jobs exceeds the number of tasks to run."""
-    return listener if asked is None else Listeners(listener, _FewTasksNotice(_bounded(asked)))
+    return (
+        listener
+        if requested_jobs is None
+        else Listeners(listener, _FewTasksNotice(_bounded(requested_jobs)))
+    )
 
 
-def _bounded(asked: int) -> int:
-    return min(asked, JOBS_PER_CORE * cores())
+def _bounded(requested_jobs: int) -> int:
+    return min(requested_jobs, JOBS_PER_CORE * cores())
 
 
 class _FewTasksNotice(Listener):
-    def __init__(self, asked: int) -> None:
-        self._asked, self._has_notified = asked, False
+    def __init__(self, requested_jobs: int) -> None:
+        self._requested_jobs, self._has_notified = requested_jobs, False
 
     def started(self, total_ranges: int, approximate_keys: int | None, jobs: int) -> None:
-        if 0 < total_ranges < self._asked and not self._has_notified:
+        if 0 < total_ranges < self._requested_jobs and not self._has_notified:
             self._has_notified = True
             tasks = "1 task" if total_ranges == 1 else f"{total_ranges} tasks"
-            notify(f"--jobs {self._asked} is lowered to {total_ranges}: the plan has only {tasks}")
+            notify(
+                f"--jobs {self._requested_jobs} is lowered to {total_ranges}: the plan has "
+                f"only {tasks}, so more workers would be idle"
+            )

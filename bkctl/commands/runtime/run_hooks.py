@@ -39,9 +39,11 @@ def run_hook(
     exit_code: int,
     seconds: float = HOOK_SECONDS,
 ) -> None:
-    """Run the user's --on-success or --on-failure shell command, with a timeout of `seconds`.
+    """Run `command`, the user's --on-success or --on-failure shell command, with a timeout of
+    `seconds`.
 
-    If it fails, log a warning. `option` is the option's name, for that warning.
+    The shell command receives `report` as JSON on stdin, and bkctl's `exit_code` in an environment
+    variable. If it fails, a warning is logged that names `option`, the option that supplied it.
     """
     sys.stderr.flush()
     try:

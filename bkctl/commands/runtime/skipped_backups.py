@@ -8,10 +8,10 @@ from bkctl.ui.terminal import log
 
 
 def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
-    """Warn about backups that were skipped while selecting the backup to use.
+    """Warn that some backups were skipped when bkctl selected a backup for `latest` or --at.
 
     `corrupt_names` are the backups that were skipped because they are corrupt. `warnings` are
-    complete messages about backups that cover different data.
+    ready-made messages about backups that cover different data than the selected one.
     """
     from bkctl.repository.catalog.listing import skipped_warning
 

@@ -53,9 +53,9 @@ def open_regular(path: Path | str, limit: int | None = None) -> int:
 def read_small(path: Path | str, limit: int, *, waits: bool = False) -> bytes:
     """Read an entire regular file of at most `limit` bytes.
 
-    With `waits`, an anonymous pipe, such as a shell's `<(command)`, is also accepted and read to
-    its end. Raise UnfitFileError if the file has the wrong type or is too large, and OSError for
-    other failures.
+    If `waits` is true, `path` may also be an anonymous pipe, such as a shell's `<(command)`, which
+    is read until the writer closes it. Raise UnfitFileError if the file has the wrong type or is
+    too large, and OSError for other failures.
     """
     return b"".join(read_pieces(path, limit, waits=waits))
 
@@ -63,8 +63,8 @@ def read_small(path: Path | str, limit: int, *, waits: bool = False) -> bytes:
 def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterator[bytes]:
     """Yield the contents of a regular file in chunks.
 
-    With `waits`, an anonymous pipe is also accepted. Raise UnfitFileError if the file has the wrong
-    type or more than `limit` bytes.
+    If `waits` is true, `path` may also be an anonymous pipe, which is read until the writer closes
+    it. Raise UnfitFileError if the file has the wrong type or more than `limit` bytes.
     """
     descriptor = _open_pipe(path) if waits and _is_unnamed(path) else open_regular(path, limit)
     try:

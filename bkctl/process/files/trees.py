@@ -40,9 +40,11 @@ def remove_folder(path: Path) -> None:
 
 
 def remove_tree(parent: int, name: str) -> None:
-    """Remove the entry `name` of an open directory recursively; a missing entry is not an error.
+    """Recursively remove the file or directory `name` from the directory whose file descriptor is
+    `parent`.
 
-    After a failure, continue with the other entries and raise the first OSError at the end.
+    A missing entry is not an error. After a failure, continue with the other entries and raise the
+    first OSError at the end.
     """
     problem = _empty([_Level(parent, "", [name])])
     if problem is not None:
@@ -99,7 +101,11 @@ def _empty(levels: list[_Level]) -> OSError | None:
 
 
 def _remove_next(levels: list[_Level]) -> None:
-    """Delete the next file of the directory being emptied, or enter its next subdirectory."""
+    """Perform one step of a recursive deletion: delete the next file in the current directory, or
+    enter its next subdirectory.
+
+    `levels` is the stack of open directories, with the current directory last.
+    """
     level = levels[-1]
     name = level.left.pop()
     if not stat.S_ISDIR(os.stat(name, dir_fd=level.folder, follow_symlinks=False).st_mode):
