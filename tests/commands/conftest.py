@@ -1,4 +1,4 @@
-"""Backups of the sample store, taken once for all commands that read or change some."""
+"""Provide backups of the sample store, taken once and shared by the command tests."""
 
 from __future__ import annotations
 

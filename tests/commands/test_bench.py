@@ -123,7 +123,7 @@ def test_kinds_of_stores_are_measured(run: Callable[..., Outcome], words: str) -
 
 
 @pytest.mark.usefixtures("here")
-def test_peers_run_in_the_same_rounds_and_never_in_the_store(
+def test_baselines_run_in_the_same_rounds_outside_the_store(
     run: Callable[..., Outcome], peers: Path, tmp_path: Path
 ) -> None:
     write_directory_peers(peers)
@@ -157,7 +157,7 @@ def test_peers_run_in_the_same_rounds_and_never_in_the_store(
 
 
 @pytest.mark.usefixtures("here")
-def test_a_peer_that_fails_is_left_out_with_a_note(
+def test_a_failing_baseline_is_skipped_with_a_note(
     run: Callable[..., Outcome], peers: Path
 ) -> None:
     write_directory_peers(peers)
@@ -172,7 +172,7 @@ def test_a_peer_that_fails_is_left_out_with_a_note(
 
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize("says", some("40 4760", soak=("1 2 3", "nothing")))
-def test_a_peer_that_found_something_else_is_not_compared(
+def test_a_baseline_with_different_results_is_not_compared(
     run: Callable[..., Outcome], peers: Path, says: str
 ) -> None:
     write_refscan(peers, says, says)
@@ -183,7 +183,7 @@ def test_a_peer_that_found_something_else_is_not_compared(
 
 
 @pytest.mark.usefixtures("here")
-def test_ones_own_store_is_measured_and_only_read(
+def test_an_existing_store_is_measured_and_only_read(
     run: Callable[..., Outcome], peers: Path, sample_store: SampleStore
 ) -> None:
     write_directory_peers(peers)
@@ -200,7 +200,7 @@ def test_ones_own_store_is_measured_and_only_read(
 
 
 @pytest.mark.usefixtures("here")
-def test_an_incremental_backup_of_ones_own_store(
+def test_an_incremental_backup_of_an_existing_store(
     run: Callable[..., Outcome], sample_store: SampleStore
 ) -> None:
     own = ("--db", sample_store.path, "--region-map", sample_store.region_map)
@@ -272,7 +272,7 @@ def test_bad_input_is_one_line(run: Callable[..., Outcome], args: list[str], say
     assert last.startswith(f"bkctl: {says}"), outcome.stderr
 
 
-def test_a_refscan_that_is_none(work: Path) -> None:
+def test_an_invalid_refscan_program(work: Path) -> None:
     outcome = bkctl("bench", *QUICK, "--work-dir", work, env={"REFSCAN": "/nonexistent"})
     assert (outcome.code, outcome.stderr) == (
         2,
@@ -323,7 +323,7 @@ def test_earlier_results_are_shown_and_drawn_again(
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[1]", "\xff", '{"bkctl": 1}'])
-def test_what_is_no_result_file_is_refused(
+def test_an_invalid_result_file_is_refused(
     run: Callable[..., Outcome], tmp_path: Path, text: str
 ) -> None:
     path = tmp_path / "x.json"
@@ -334,7 +334,7 @@ def test_what_is_no_result_file_is_refused(
     assert len(outcome.stderr.splitlines()) == 1
 
 
-def test_a_page_without_marks_is_refused_at_once(
+def test_a_page_without_markers_is_refused_immediately(
     run: Callable[..., Outcome], tmp_path: Path
 ) -> None:
     page = tmp_path / "page.md"

@@ -57,7 +57,7 @@ def test_help_of_each_command_has_an_example_and_exit_codes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_help_in_short_fits_a_screen_and_says_where_the_rest_is(name):
+def test_short_help_fits_a_screen_and_points_to_help_all(name):
     outcome = bkctl(name, "--help")
     assert outcome.code == 0
     assert len(outcome.stdout.splitlines()) <= 60
@@ -79,7 +79,7 @@ def test_help_in_short_fits_a_screen_and_says_where_the_rest_is(name):
         (["backup", "--help"], (*CLIENTS, "numpy", "rocksdict")),
     ],
 )
-def test_a_command_loads_what_it_needs(
+def test_a_command_imports_only_required_modules(
     arguments: list[str], unwanted: tuple[str, ...], tmp_path: Path
 ) -> None:
     assert imported(arguments, unwanted, tmp_path) == ""
@@ -91,7 +91,9 @@ def test_a_configuration_file_loads_the_commands_that_it_names(tmp_path: Path) -
 
 
 @pytest.mark.thorough
-def test_a_plan_and_a_backup_load_what_they_need(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_ranges_and_backup_import_only_required_modules(
+    sample_store: SampleStore, tmp_path: Path
+) -> None:
     store = ["--db", str(sample_store.path), "--region-map", str(sample_store.region_map)]
     assert imported(["ranges", *store], (*CLIENTS, "numpy", "rocksdict"), tmp_path) == ""
     assert imported(["backup", *store, "--storage", "repo"], CLIENTS, tmp_path) == ""
@@ -149,7 +151,7 @@ def test_a_wrong_command_line_is_a_usage_error(arguments: list[str]) -> None:
         (["--verison"], "--version"),
     ],
 )
-def test_what_is_mistyped_is_told_with_what_was_meant(typed: list[str], meant: str) -> None:
+def test_a_typo_is_reported_with_a_suggestion(typed: list[str], meant: str) -> None:
     outcome = bkctl(*typed)
     assert outcome.code == 2
     assert f". Did you mean {meant}?" in outcome.stderr
@@ -187,7 +189,7 @@ def test_an_operating_system_error_names_its_file(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().err == "bkctl: /var/lib/x: Permission denied\n"
 
 
-def test_a_fault_of_the_program_is_not_hidden() -> None:
+def test_an_internal_error_is_not_hidden() -> None:
     with pytest.raises(ZeroDivisionError), error_boundary():
         raise ZeroDivisionError
 
@@ -209,7 +211,7 @@ def test_sigterm_unwinds_the_stack_and_ends_with_143() -> None:
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_a_signal_that_python_drops_comes_again(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_signal_that_python_drops_is_sent_again(capfd: pytest.CaptureFixture[str]) -> None:
     class Target:
         pass
 
@@ -229,7 +231,7 @@ def test_a_signal_that_python_drops_comes_again(capfd: pytest.CaptureFixture[str
     assert capfd.readouterr().err == "bkctl: interrupted\n"
 
 
-def test_a_reader_that_leaves_early_ends_the_program_quietly() -> None:
+def test_a_broken_pipe_ends_the_program_quietly() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w") as pipe:
@@ -237,7 +239,7 @@ def test_a_reader_that_leaves_early_ends_the_program_quietly() -> None:
     assert (done.returncode, done.stderr) == (1, "")
 
 
-def test_a_full_disk_under_stdout_is_one_line() -> None:
+def test_stdout_on_a_full_disk_gives_a_one_line_error() -> None:
     if not Path("/dev/full").exists():
         pytest.skip("/dev/full is not here")
     with open("/dev/full", "w") as full:
@@ -246,7 +248,7 @@ def test_a_full_disk_under_stdout_is_one_line() -> None:
     assert done.stderr == "bkctl: cannot write the output: No space left on device\n"
 
 
-def test_a_closed_stdout_is_no_error() -> None:
+def test_a_closed_stdout_is_not_an_error() -> None:
     command = [sys.executable, "-m", "bkctl", "tso", "--json"]
     done = subprocess.run(
         ["sh", "-c", 'exec "$@" >&-', "sh", *command], stderr=subprocess.PIPE, text=True
@@ -264,7 +266,7 @@ def test_runs_as_a_module_and_as_a_program() -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_keeps_what_it_says_in_a_private_file(name: str, tmp_path: Path) -> None:
+def test_every_command_can_log_to_a_private_file(name: str, tmp_path: Path) -> None:
     path = tmp_path / "log"
     assert bkctl(name, "--log-file", path, "--config").code == 2
     assert path.read_text().endswith("Z bkctl: Option '--config' requires an argument.\n")
@@ -293,7 +295,7 @@ def test_a_log_file_that_cannot_be_written_starts_nothing(tmp_path: Path) -> Non
         ),
     ],
 )
-def test_a_wrong_command_line_is_told_in_one_line(typed: list[str], told: str) -> None:
+def test_a_usage_error_is_reported_in_one_line(typed: list[str], told: str) -> None:
     assert bkctl(*typed).stderr == f"bkctl: {told}\n"
 
 

@@ -1,4 +1,4 @@
-"""Private folders: gone with their run, be it killed, and never taken for another's leftovers."""
+"""Test that temporary directories are removed even after a kill, but never while in use."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def killed_at(base: Path, event: str, nth: int = 1) -> int:
     return subprocess.run(command, check=False).returncode == -signal.SIGKILL
 
 
-def test_a_folder_is_gone_at_the_end_of_the_block(tmp_path: Path) -> None:
+def test_the_directory_is_removed_after_the_block(tmp_path: Path) -> None:
     with PrivateFolder("mine-", tmp_path) as folder:
         (folder / "file").write_bytes(b"x")
         assert folder.parent == tmp_path
@@ -49,9 +49,7 @@ def test_a_folder_is_gone_at_the_end_of_the_block(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("event", ["use", "os.remove", "os.rmdir"])
-def test_what_a_killed_run_left_is_removed_by_the_next_and_nothing_else(
-    event: str, tmp_path: Path
-) -> None:
+def test_only_leftovers_of_killed_processes_are_removed(event: str, tmp_path: Path) -> None:
     others = ["mine-not-ours", "mine-", ".mine-not-ours", "mine-12345678"]
     for name in others:
         (tmp_path / name).mkdir()
@@ -72,7 +70,7 @@ def test_what_a_killed_run_left_is_removed_by_the_next_and_nothing_else(
     assert all((tmp_path / name / "file").exists() for name in others)
 
 
-def test_what_is_kept_is_in_the_next_folder_and_nothing_else(tmp_path: Path) -> None:
+def test_only_the_kept_subdirectory_is_reused(tmp_path: Path) -> None:
     folder = PrivateFolder("mine-", tmp_path, kept="kept")
     for name in ("kept", "other"):
         (folder.path / name).mkdir()
@@ -90,7 +88,7 @@ def test_what_is_kept_is_in_the_next_folder_and_nothing_else(tmp_path: Path) -> 
     assert not list(tmp_path.iterdir())
 
 
-def test_what_was_left_unnamed_is_removed_when_it_is_old(tmp_path: Path) -> None:
+def test_a_half_created_directory_is_removed_when_old(tmp_path: Path) -> None:
     assert killed_at(tmp_path, "os.rename")
     (left,) = tmp_path.iterdir()
     assert left.name.startswith(".mine-")
@@ -101,7 +99,7 @@ def test_what_was_left_unnamed_is_removed_when_it_is_old(tmp_path: Path) -> None
         assert not left.exists()
 
 
-def test_no_room_is_a_storage_error_with_advice(tmp_path: Path) -> None:
+def test_a_creation_failure_is_a_storage_error_with_advice(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=r"missing.*--work-dir or TMPDIR"):
         PrivateFolder("mine-", tmp_path / "missing")
 
@@ -123,7 +121,7 @@ def assert_whole(victim: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [".mine-abcdefgh", "mine-abcdefgh"])
-def test_a_link_that_is_called_like_a_leftover_leads_nowhere(
+def test_a_symlink_named_like_a_leftover_is_not_followed(
     name: str, tmp_path: Path, victim: Path
 ) -> None:
     base = tmp_path / "base"
@@ -164,7 +162,9 @@ def test_a_leftover_of_another_user_stays(
 
 
 @pytest.mark.parametrize("kind", ["link", "pipe", "folder"])
-def test_an_owner_file_that_is_none_stops_nothing(kind: str, tmp_path: Path, victim: Path) -> None:
+def test_an_irregular_owner_file_does_not_block_cleanup(
+    kind: str, tmp_path: Path, victim: Path
+) -> None:
     left = tmp_path / "base" / "mine-abcdefgh"
     left.mkdir(parents=True)
     owner = left / "owner"
@@ -180,9 +180,7 @@ def test_an_owner_file_that_is_none_stops_nothing(kind: str, tmp_path: Path, vic
     assert_whole(victim)
 
 
-def test_a_folder_that_was_swapped_for_a_link_does_not_lead_its_removal_astray(
-    tmp_path: Path, victim: Path
-) -> None:
+def test_removal_does_not_follow_a_swapped_in_symlink(tmp_path: Path, victim: Path) -> None:
     base = tmp_path / "base"
     base.mkdir()
     with PrivateFolder("mine-", base) as folder:
@@ -193,7 +191,7 @@ def test_a_folder_that_was_swapped_for_a_link_does_not_lead_its_removal_astray(
     assert not list((tmp_path / "moved").iterdir())
 
 
-def test_a_name_with_a_pattern_s_signs_means_itself(tmp_path: Path) -> None:
+def test_pattern_characters_in_a_prefix_are_literal(tmp_path: Path) -> None:
     for name in ("mine[*]-abcdefgh", "mine*-abcdefgh"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "owner").write_bytes(b"")

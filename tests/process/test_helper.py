@@ -1,4 +1,4 @@
-"""A helper process: it answers, and however it ends its parent goes on and can say how."""
+"""Test that a subprocess answers requests, and that its parent survives and reports its death."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def is_alive(pid: int) -> bool:
     return True
 
 
-def test_a_process_ends_with_a_thread_that_lacks_memory(asked: Helper) -> None:
+def test_a_process_exits_if_a_thread_runs_out_of_memory(asked: Helper) -> None:
     with pytest.raises(HelperDiedError, match="there is not enough memory"):
         list(asked.ask("starve a thread"))
 
@@ -82,7 +82,7 @@ def test_an_error_comes_after_the_answers_before_it(asked: Helper) -> None:
     assert pid_of(asked) == pid
 
 
-def test_answers_that_nobody_wants_are_not_taken_for_those_of_the_next_request(
+def test_unread_answers_do_not_leak_into_the_next_request(
     asked: Helper,
 ) -> None:
     answers = asked.ask(1_000_000)
@@ -94,16 +94,16 @@ def test_answers_that_nobody_wants_are_not_taken_for_those_of_the_next_request(
 @pytest.mark.parametrize(
     ("name", "is_crash"), [("SIGSEGV", True), ("SIGABRT", True), ("SIGKILL", False)]
 )
-def test_its_death_is_an_error_that_says_how(asked: Helper, name: str, is_crash: bool) -> None:
+def test_subprocess_death_raises_an_error_with_the_cause(
+    asked: Helper, name: str, is_crash: bool
+) -> None:
     with pytest.raises(HelperDiedError, match=f"killed by {name}") as caught:
         list(asked.ask(name))
     assert caught.value.is_crash == is_crash
     assert list(asked.ask(1)) == [0]  # by another process
 
 
-def test_one_that_does_nothing_at_all_is_killed(
-    asked: Helper, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_hung_subprocess_is_killed(asked: Helper, monkeypatch: pytest.MonkeyPatch) -> None:
     pid = pid_of(asked)
     monkeypatch.setattr(helper, "_POLL_SECONDS", 0.01)
     monkeypatch.setattr(helper, "SILENT_SECONDS", 0.1)
@@ -112,7 +112,7 @@ def test_one_that_does_nothing_at_all_is_killed(
     assert not is_alive(pid)
 
 
-def test_waiting_for_it_ends_when_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelling_stops_waiting_for_the_subprocess(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = Helper(Handler, "test", lambda: True)
     pid = pid_of(asked)
     monkeypatch.setattr(helper, "_POLL_SECONDS", 0.01)
@@ -122,7 +122,7 @@ def test_waiting_for_it_ends_when_it_is_cancelled(monkeypatch: pytest.MonkeyPatc
     assert not is_alive(pid)
 
 
-def test_one_that_a_signal_to_all_ended_is_no_failure_where_the_run_is_to_stop() -> None:
+def test_sigterm_during_cancellation_is_not_a_failure() -> None:
     asked = Helper(Handler, "test", lambda: True)
     with pytest.raises(CancelledError):
         list(asked.ask("SIGTERM"))

@@ -1,4 +1,4 @@
-"""The pool: resized while it runs, closed when idle, not lost when a worker dies."""
+"""Test resizing the worker pool, closing it when idle, and recovering from dead workers."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_a_busy_pool_does_not_close(make_pool: MakePool, clock: Clock, tmp_path:
     drain(pool)
 
 
-def test_a_killed_worker_costs_its_job_and_is_replaced(make_pool: MakePool) -> None:
+def test_a_killed_worker_loses_its_job_and_is_replaced(make_pool: MakePool) -> None:
     pool = make_pool(jobs.die)
     pool.adjust_with(1)
     for job in ("first", "die", "last"):
@@ -167,9 +167,7 @@ def fifos(folder: Path, count: int) -> list[str]:
     return paths
 
 
-def test_what_is_left_of_a_job_does_not_keep_a_worker_from_the_next(
-    make_pool: MakePool, tmp_path: Path
-) -> None:
+def test_background_work_does_not_block_the_next_job(make_pool: MakePool, tmp_path: Path) -> None:
     pool = make_pool(jobs.with_rest)
     pool.adjust_with(1)
     first, second = fifos(tmp_path, 2)
@@ -184,7 +182,7 @@ def test_what_is_left_of_a_job_does_not_keep_a_worker_from_the_next(
     assert [event.job for event in events if isinstance(event, JobDone)] == [first, second]
 
 
-def test_a_killed_worker_costs_what_is_left_of_its_jobs_too(
+def test_a_killed_worker_also_loses_its_background_work(
     make_pool: MakePool, tmp_path: Path
 ) -> None:
     pool = make_pool(jobs.with_rest)
@@ -199,7 +197,7 @@ def test_a_killed_worker_costs_what_is_left_of_its_jobs_too(
     assert lost == [first, second]
 
 
-def test_closing_waits_for_what_is_left_of_jobs(make_pool: MakePool, tmp_path: Path) -> None:
+def test_closing_waits_for_background_work(make_pool: MakePool, tmp_path: Path) -> None:
     pool = make_pool(jobs.with_rest)
     pool.adjust_with(1)
     (path,) = fifos(tmp_path, 1)
@@ -270,7 +268,7 @@ def losses(pool: WorkerPool, events: list[PoolEvent]) -> list[JobLost]:
     return lost
 
 
-def test_a_worker_without_a_sign_of_life_is_killed_after_a_minute(
+def test_a_worker_without_heartbeats_is_killed_after_a_minute(
     make_pool: MakePool, clock: Clock
 ) -> None:
     pool = make_pool(jobs.hang)
@@ -300,7 +298,7 @@ def test_a_stopped_worker_is_killed_too(make_pool: MakePool, clock: Clock) -> No
     assert "no heartbeat" in lost[0].reason
 
 
-def test_a_worker_that_works_on_is_left_alone(make_pool: MakePool, clock: Clock) -> None:
+def test_a_worker_that_makes_progress_is_not_killed(make_pool: MakePool, clock: Clock) -> None:
     pool = make_pool(jobs.until_cancelled)
     pool.adjust_with(1)
     pool.submit("one")
@@ -328,7 +326,7 @@ def test_an_idle_worker_is_left_alone(make_pool: MakePool, clock: Clock, tmp_pat
     drain(pool)
 
 
-def test_what_has_a_deadline_of_its_own_may_take_longer(make_pool: MakePool, clock: Clock) -> None:
+def test_a_wait_with_its_own_timeout_may_take_longer(make_pool: MakePool, clock: Clock) -> None:
     pool = make_pool(jobs.wait_for_long)
     pool.adjust_with(1)
     pool.submit("one")
@@ -338,7 +336,7 @@ def test_what_has_a_deadline_of_its_own_may_take_longer(make_pool: MakePool, clo
     assert losses(pool, pass_time(pool, clock, 2))
 
 
-def test_another_thread_gives_no_signs_for_the_main_one(make_pool: MakePool, clock: Clock) -> None:
+def test_only_the_main_thread_sends_heartbeats(make_pool: MakePool, clock: Clock) -> None:
     pool = make_pool(jobs.beat_elsewhere)
     pool.adjust_with(1)
     pool.submit("one")

@@ -1,4 +1,4 @@
-"""What the machine lacks is named: space, open files, memory, threads."""
+"""Test the messages for exhausted disk space, open files, memory and threads."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def lacking(number: int, path: str | None = None) -> OSError:
         (errno.EACCES, "^/x: Permission denied$"),
     ],
 )
-def test_the_systems_errors_are_told(number: int, says: str) -> None:
+def test_os_errors_are_described(number: int, says: str) -> None:
     error = lacking(number, "/x")
     with pytest.raises(ValueError, match=says):
         raise ValueError(describe_failure(error))
     assert describe_failure(error) == f"/x: {os_error_reason(error)}"
 
 
-def test_memory_and_threads_are_told() -> None:
+def test_memory_and_thread_shortages_are_described() -> None:
     assert "not enough memory" in describe_failure(MemoryError())
     assert "no more processes or threads can be started" in describe_failure(NoThreadError())
     assert describe_failure(OSError("odd")) == "odd"
@@ -64,7 +64,7 @@ def test_memory_and_threads_are_told() -> None:
         (ValueError("odd"), None),
     ],
 )
-def test_want_of_memory_and_threads_is_known_by_whichever_error(
+def test_shortages_are_recognized_from_various_errors(
     error: Exception, want: type[Exception] | None
 ) -> None:
     found = shortage_from_error(error)
@@ -72,7 +72,7 @@ def test_want_of_memory_and_threads_is_known_by_whichever_error(
 
 
 @pytest.mark.parametrize(("code", "says"), [(-6, "killed by SIGABRT"), (127, "exit code 127")])
-def test_an_abort_where_memory_or_threads_are_scarce_proves_no_damage(
+def test_an_abort_during_a_shortage_is_not_a_crash(
     monkeypatch: pytest.MonkeyPatch, code: int, says: str
 ) -> None:
     how, is_crash = processes.describe_exit(code)
@@ -87,7 +87,7 @@ def test_an_abort_where_memory_or_threads_are_scarce_proves_no_damage(
     assert not is_crash
 
 
-def test_what_a_library_quotes_is_told() -> None:
+def test_shortages_in_library_messages_are_recognized() -> None:
     quoted = "IO error: No space left on device: While appending to file: /x/000009.sst"
     assert shortage_in_message(quoted).startswith("No space left on device")
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -112,7 +112,7 @@ class Limit:
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_calls_side_by_side_are_made_with_few_threads_or_none(
+def test_parallel_calls_work_with_few_or_no_threads(
     monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     Limit(monkeypatch, count)
@@ -126,7 +126,7 @@ def test_calls_side_by_side_are_made_with_few_threads_or_none(
     assert sorted(made) == list(range(200))
 
 
-def test_a_pool_without_a_thread_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pool_without_any_thread_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     Limit(monkeypatch, 0)
     with Threads(2) as threads, pytest.raises(NoThreadError):
         threads.submit(print)

@@ -1,4 +1,4 @@
-"""`bkctl backup` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl backup`."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ def test_a_backup_by_the_stores_own_regions(store: TikvStore) -> None:
     assert not (folder / "checkpoint").exists()
 
 
-def test_the_summary_for_people(store: TikvStore) -> None:
+def test_the_text_summary(store: TikvStore) -> None:
     done = backup(store, "--end-ts", END, "--name", "mine")
     assert done.code == 0
     assert "mine: published" in done.stdout
     assert "2 keys" in done.stdout
 
 
-def test_a_lock_fails_its_range_and_is_told(store: TikvStore) -> None:
+def test_a_lock_fails_its_range_and_is_reported(store: TikvStore) -> None:
     store.must_prewrite_put(b"c", b"new", b"pk", 30, ttl=4321)
     done = backup(store, "--end-ts", END, "--json")
     report = done.document
@@ -106,7 +106,7 @@ def test_a_reader_of_the_latest_version_waits_for_secondaries_only(store: TikvSt
     assert backup(store, "--end-ts", MAX_TS, "--name", "b").code == 0
 
 
-def test_an_empty_backup_is_told_of(store: TikvStore) -> None:
+def test_an_empty_backup_causes_a_warning(store: TikvStore) -> None:
     done = backup(store, "--end-ts", 0)
     assert done.code == 0
     assert "warning: the backup is empty: " in done.stderr
@@ -179,7 +179,7 @@ def test_an_unknown_column_family_is_refused_by_name(store: TikvStore) -> None:
 
 
 @pytest.mark.parametrize("damage", ["block", "truncated", "missing", "manifest"])
-def test_damage_is_corruption_that_names_the_file(store: TikvStore, damage: str) -> None:
+def test_a_corruption_error_names_the_file(store: TikvStore, damage: str) -> None:
     for i in range(3000):
         store.write_record(b"k%05d" % i, 20, b"P\x0av\x20" + os.urandom(32))
     store.close()
@@ -206,7 +206,7 @@ def test_damage_is_corruption_that_names_the_file(store: TikvStore, damage: str)
     assert not metas(store)
 
 
-def test_commits_that_are_only_in_the_log_of_a_killed_store(tmp_path: Path) -> None:
+def test_commits_that_are_only_in_the_wal_of_a_killed_store(tmp_path: Path) -> None:
     code = (
         "import sys, os, signal\n"
         "from pathlib import Path\n"
@@ -238,7 +238,7 @@ def test_commits_that_are_only_in_the_log_of_a_killed_store(tmp_path: Path) -> N
     assert listing(path) == before
 
 
-def test_a_region_map_that_is_not_of_the_mode_names_file_region_and_field(
+def test_a_wrong_mode_region_map_error_names_file_region_and_field(
     store: TikvStore, tmp_path: Path
 ) -> None:
     bad = tmp_path / "bad.json"

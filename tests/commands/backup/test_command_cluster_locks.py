@@ -1,4 +1,4 @@
-"""`bkctl backup --resolve-locks --pd`: a nightly backup that dead clients' locks do not stop."""
+"""Test that `bkctl backup --resolve-locks --pd` resolves the locks of abandoned transactions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KINDS = {
 }
 
 
-def test_orphans_are_ended_and_the_backup_is_exact(tmp_path: Path) -> None:
+def test_abandoned_locks_are_resolved_and_the_backup_is_exact(tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1, bounds=[b"A", b"d"]) as cluster:
         orphans = draw_orphans(random.Random(0), cluster.now() - HOUR, 40)
         orphans = [orphan for orphan in orphans if not orphan.is_alive]
@@ -39,7 +39,7 @@ def test_orphans_are_ended_and_the_backup_is_exact(tmp_path: Path) -> None:
         assert pairs_in(tmp_path / "r" / "b") == expected(orphans, MAX_TS) == cluster.contents()
 
 
-def test_a_living_transaction_is_left_alone(tmp_path: Path) -> None:
+def test_an_active_transaction_is_left_alone(tmp_path: Path) -> None:
     tls = make_certificates(tmp_path / "tls")
     options = ("--ca", tls.ca, "--cert", tls.cert, "--key", tls.key)
     with Cluster(tmp_path, stores=1, tls=tls) as cluster:

@@ -1,4 +1,4 @@
-"""Runs of one repository at the same time: one runs, the other ends with 6 and names it."""
+"""Test concurrent commands on one repository: the blocked one exits with 6 and names the other."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def first_to_end(processes: list[subprocess.Popen[str]]) -> subprocess.Popen[str
 
 
 @pytest.mark.parametrize("kind", ["local", "gcs"])
-def test_of_two_runs_started_at_once_one_runs_and_one_names_it(
+def test_the_second_concurrent_backup_fails_and_names_the_first(
     kind: str, endpoints: Endpoints, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     url = place_of(kind, endpoints, tmp_path / "repository")
@@ -95,7 +95,7 @@ def test_of_two_runs_started_at_once_one_runs_and_one_names_it(
 
 
 @pytest.mark.parametrize("kind", ["local", *CLOUDS])
-def test_a_dead_run_is_replaced_and_said_so(
+def test_a_stale_lock_is_replaced_with_a_notice(
     kind: str, endpoints: Endpoints, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     url = place_of(kind, endpoints, tmp_path / f"repository-{kind}")
@@ -121,7 +121,7 @@ def test_a_dead_run_is_replaced_and_said_so(
         assert storage.stat("bkctl.lock") is None
 
 
-def test_a_run_that_lost_its_lock_publishes_nothing(
+def test_a_backup_that_lost_its_lock_is_not_finalized(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     repository = tmp_path / "repository"
@@ -144,7 +144,7 @@ def store_lock(repository: Path) -> Path:
     return lock
 
 
-def test_stores_are_backed_up_at_once_and_nothing_is_removed_meanwhile(
+def test_stores_are_backed_up_concurrently_and_block_removal(
     sample_store: SampleStore, tmp_path: Path
 ) -> None:
     """A second store's backup, a prune and a pin come in the middle of the first one's."""
@@ -173,7 +173,7 @@ def test_stores_are_backed_up_at_once_and_nothing_is_removed_meanwhile(
     assert [each["name"] for each in left] == ["first", "other", "own"]
 
 
-def test_a_span_to_wait_that_is_none_is_refused() -> None:
+def test_an_invalid_wait_duration_is_refused() -> None:
     run = bkctl("prune", "--storage", "/nowhere", "--keep-last", 1, "--wait-lock", "soon")
     assert (run.code, "write 30d, 36h, 90m or 1h30m" in run.stderr) == (2, True)
 

@@ -1,4 +1,4 @@
-"""With a key, no plain byte of a value is written to a repository, not even for a moment."""
+"""Test that an encrypted backup never writes plaintext to the repository, even temporarily."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def watch(request: pytest.FixtureRequest, tmp_path: Path) -> Watch:
     return Watch(tmp_path, url_of(request.param, endpoint, tmp_path.name), [])
 
 
-def test_backups_and_merges_write_no_plain_byte(watch: Watch, store: Path) -> None:
+def test_backups_and_merges_write_no_plaintext(watch: Watch, store: Path) -> None:
     assert watch.backup(store, 0, 25, *KEY) == set()
     assert watch.backup(store, 25, 50, *KEY) == set()
     assert watch.run("merge", "--name", "merged", *KEY) == set()

@@ -1,4 +1,4 @@
-"""Killing what runs, at random moments: never a backupmeta, never a leftover process."""
+"""Test that a backup killed at a random moment leaves no backupmeta and no processes."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ main()
 @pytest.mark.parametrize(
     "script", [_SIGNALLED_WHEN_STARTED, _SIGNALLED_IN_FORK, _SIGNALLED_IN_SPAWN]
 )
-def test_a_signal_beside_a_worker_s_start_leaves_no_worker(script: str, tmp_path: Path) -> None:
+def test_a_signal_during_worker_startup_leaves_no_worker(script: str, tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     process = subprocess.Popen(
         [
@@ -222,7 +222,7 @@ def test_a_signal_beside_a_worker_s_start_leaves_no_worker(script: str, tmp_path
 
 
 @pytest.mark.parametrize("signum", some(signal.SIGTERM, soak=(signal.SIGINT,)))
-def test_a_signal_after_publication_changes_nothing(signum: signal.Signals, tmp_path: Path) -> None:
+def test_a_signal_after_finalizing_changes_nothing(signum: signal.Signals, tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     done = subprocess.run(
         [
@@ -243,7 +243,7 @@ def test_a_signal_after_publication_changes_nothing(signum: signal.Signals, tmp_
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGINT, 130), soak=((signal.SIGTERM, 143),))
 )
-def test_interrupting_ends_with_its_code_and_publishes_nothing(
+def test_interrupting_sets_the_exit_code_and_finalizes_nothing(
     signum: signal.Signals, code: int, duration: float, tmp_path: Path
 ) -> None:
     rng = random.Random(int(signum))

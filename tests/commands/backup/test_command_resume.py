@@ -1,4 +1,4 @@
-"""Killed again and again, and resumed each time: exact, nothing twice, nothing done again."""
+"""Test that a backup that is repeatedly killed and resumed is exact and repeats no work."""
 
 from __future__ import annotations
 

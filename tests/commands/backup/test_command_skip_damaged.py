@@ -1,4 +1,4 @@
-"""`--skip-damaged` and `--partial` as a user meets them."""
+"""Test `--skip-damaged` and `--partial` on the command line."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def damaged(tmp_path: Path) -> Path:
     return store
 
 
-def test_a_partial_backup_is_taken_only_where_it_is_meant(damaged: Path, tmp_path: Path) -> None:
+def test_a_partial_backup_is_used_only_on_request(damaged: Path, tmp_path: Path) -> None:
     repository = ("--storage", tmp_path / "repo")
     strict = bkctl("backup", "--db", damaged, *OPTIONS, *repository)
     assert strict.code in (1, 3)
@@ -65,7 +65,7 @@ def test_a_partial_backup_is_taken_only_where_it_is_meant(damaged: Path, tmp_pat
     assert (tmp_path / "repo" / "x-partial" / "backupmeta").exists()
 
 
-def test_no_incremental_backup_builds_on_a_partial_one(damaged: Path, tmp_path: Path) -> None:
+def test_a_partial_backup_is_never_a_base_backup(damaged: Path, tmp_path: Path) -> None:
     repository = ("--storage", tmp_path / "repo")
     assert bkctl("backup", "--db", damaged, *OPTIONS, *repository, "--skip-damaged").code == 8
     again = ("backup", "--db", damaged, "--region-map", "none", "--end-ts", 1800, *repository)
@@ -75,7 +75,7 @@ def test_no_incremental_backup_builds_on_a_partial_one(damaged: Path, tmp_path: 
     assert "because there is no earlier backup" in bkctl(*again, "--incremental").stdout
 
 
-def test_a_sound_store_gives_a_backup_like_any_other(tmp_path: Path) -> None:
+def test_a_valid_store_gives_a_normal_backup(tmp_path: Path) -> None:
     layered = LayeredStore(tmp_path / "store", "lz4", 100, random.Random(1))
     layered.fill()
     layered.close()

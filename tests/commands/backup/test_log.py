@@ -1,4 +1,4 @@
-"""What a backup says of what went wrong: each reason once, with all regions that it is true of."""
+"""Test that a backup logs each failure reason once, with all affected Regions."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _text_again() -> Iterator[None]:
     log.use(log.LogFormat.TEXT)
 
 
-def test_people_are_told_each_reason_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_text_log_reports_each_reason_once(capsys: pytest.CaptureFixture[str]) -> None:
     log_errors(ERRORS)
     assert capsys.readouterr().err.splitlines() == [
         "bkctl: regions 3, 7: io: the disk is gone",
@@ -31,14 +31,14 @@ def test_people_are_told_each_reason_once(capsys: pytest.CaptureFixture[str]) ->
     ]
 
 
-def test_what_there_is_too_much_of_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_excess_errors_are_only_counted(capsys: pytest.CaptureFixture[str]) -> None:
     log_errors([RangeError(each, b"", b"", "io", f"sector {each}") for each in range(1, 31)])
     told = capsys.readouterr().err.splitlines()
     assert len(told) == 21
     assert told[-1] == "bkctl: and 10 more errors"
 
 
-def test_machines_are_told_of_each_range(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_json_log_reports_each_range(capsys: pytest.CaptureFixture[str]) -> None:
     log.use(log.LogFormat.JSON)
     log_errors(ERRORS)
     told = [json.loads(line) for line in capsys.readouterr().err.splitlines()]

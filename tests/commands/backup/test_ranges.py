@@ -56,7 +56,7 @@ def test_json_has_ranges_skipped_regions_and_gaps(region_map: Path) -> None:
     }
 
 
-def test_without_store_and_id_every_region_counts(region_map: Path) -> None:
+def test_without_a_store_or_id_all_regions_are_planned(region_map: Path) -> None:
     document = bkctl("ranges", "--region-map", region_map, "--json").document
     assert [entry["region_id"] for entry in document["ranges"]] == [2, 4, 6]
     assert document["skipped"] == []
@@ -69,7 +69,7 @@ def test_keys_bound_the_plan(region_map: Path) -> None:
     assert bounds == [("6100", "62"), ("62", "63")]
 
 
-def test_csv_has_a_header_and_whole_keys(tmp_path: Path) -> None:
+def test_csv_has_a_header_and_untruncated_keys(tmp_path: Path) -> None:
     long_key = b"k" * 300
     unknown = Region(3, encode(long_key), b"", RegionEpoch(1, 1), (HERE,), HERE)
     path = write_map(tmp_path / "regions.json", region(2, b"", long_key), unknown)
@@ -82,7 +82,7 @@ def test_csv_has_a_header_and_whole_keys(tmp_path: Path) -> None:
     ]
 
 
-def test_the_table_says_ranges_reasons_gaps_totals_and_window(region_map: Path) -> None:
+def test_the_table_shows_ranges_reasons_gaps_totals_and_time_range(region_map: Path) -> None:
     outcome = bkctl("ranges", "--region-map", region_map, "--store-id", 1, "--end-ts", END_TS)
     assert "total: 2 ranges, about 192.0 MiB, about 5,000 keys" in outcome.stdout
     assert "  leader is on store 4: 4" in outcome.stdout
@@ -90,7 +90,7 @@ def test_the_table_says_ranges_reasons_gaps_totals_and_window(region_map: Path) 
     assert "window: full, as of 440000000001000000 (2023-03-10T16:46:36.878Z" in outcome.stdout
 
 
-def test_an_incremental_window_is_shown_with_both_times(region_map: Path) -> None:
+def test_an_incremental_time_range_is_shown_with_both_times(region_map: Path) -> None:
     arguments = ["--start-ts", "2023-03-10T00:00:00Z", "--end-ts", END_TS]
     outcome = bkctl("ranges", "--region-map", region_map, *arguments)
     assert (
@@ -149,7 +149,7 @@ def test_a_map_of_the_other_mode_is_refused(tmp_path: Path) -> None:
     assert "--raw" in outcome.stderr
 
 
-def test_a_store_says_who_it_is(sample_store: SampleStore) -> None:
+def test_the_store_id_is_read_from_the_store(sample_store: SampleStore) -> None:
     arguments = ["--db", sample_store.path, "--region-map", sample_store.region_map, "--json"]
     document = bkctl("ranges", *arguments).document
     regions = json.loads(sample_store.region_map.read_text())["regions"]
@@ -159,7 +159,7 @@ def test_a_store_says_who_it_is(sample_store: SampleStore) -> None:
     assert overruled["ranges"] == []
 
 
-def test_a_store_knows_its_own_regions(sample_store: SampleStore) -> None:
+def test_regions_are_read_from_the_store(sample_store: SampleStore) -> None:
     document = bkctl(
         "ranges", "--db", sample_store.path, "--region-map", "store", "--json"
     ).document
@@ -183,7 +183,7 @@ def test_the_plan_is_the_one_that_a_backup_runs(
     assert set(covered) <= set(edges)
 
 
-def test_a_family_that_the_store_lacks_is_refused(sample_store: SampleStore) -> None:
+def test_a_missing_column_family_is_refused(sample_store: SampleStore) -> None:
     arguments = ["--db", sample_store.path, "--region-map", "none", "--raw", "--cf", "absent"]
     outcome = bkctl("ranges", *arguments)
     assert (outcome.code, outcome.stdout) == (2, "")
@@ -213,7 +213,7 @@ def test_a_shared_store_is_planned_by_a_process_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("name", [".bkctl-view-abcdefgh", "bkctl-view-abcdefgh"])
-def test_links_in_the_temporary_directory_lead_nowhere(
+def test_symlinks_in_the_temporary_directory_are_not_followed(
     name: str, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     victim, temporary = tmp_path / "victim", tmp_path / "temporary"

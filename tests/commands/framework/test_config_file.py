@@ -62,7 +62,7 @@ def test_config_before_the_command_wins_over_the_working_directory(tmp_path: Pat
     assert planned("--config", "b.toml", "ranges", BKCTL_CONFIG="a.toml") == [30]
 
 
-def test_the_users_own_file_counts_where_the_working_directory_has_none(tmp_path: Path) -> None:
+def test_the_user_config_is_used_without_a_local_one(tmp_path: Path) -> None:
     own = tmp_path / "home" / ".config" / "bkctl" / "config.toml"
     own.parent.mkdir(parents=True)
     own.write_text("region-map = '20.json'\n")
@@ -90,7 +90,7 @@ def test_flags_can_be_set_by_variables() -> None:
     assert "RawKV data" not in bkctl("ranges", env=env | {"BKCTL_RAW": "0"}).stdout
 
 
-def test_an_option_that_a_command_lacks_is_none_of_its_business() -> None:
+def test_options_of_other_commands_are_ignored() -> None:
     Path("bkctl.toml").write_text("region-map = '10.json'\nwal-dir = '/logs'\n")
     assert bkctl("tso").code == 0
 
@@ -134,11 +134,11 @@ def test_a_mistake_in_the_file_names_file_and_key(text: str, what: str) -> None:
     ],
     ids=["lists", "tables", "name", "table", "quoted", "digits", "hex digits", "negative"],
 )
-def test_depth_and_numbers_without_end_are_refused(text: str, what: str) -> None:
+def test_deep_nesting_and_huge_numbers_are_refused(text: str, what: str) -> None:
     assert what in refused(text)
 
 
-def test_dots_in_a_text_are_no_depth(tmp_path: Path) -> None:
+def test_dots_in_a_string_do_not_count_as_nesting(tmp_path: Path) -> None:
     path = write_map(tmp_path / ("a." * 70 + "json"), region_on(7))
     Path("bkctl.toml").write_text(f'region-map = "{path}"  # {"." * 70}\n')
     assert planned("ranges") == [70]
@@ -148,7 +148,7 @@ def test_mistakes_in_other_commands_tables_are_found_too() -> None:
     assert "ranges.chek" in refused("[ranges]\nchek = true\n", "tso")
 
 
-def test_bytes_that_are_no_utf8_are_refused() -> None:
+def test_invalid_utf8_is_refused() -> None:
     Path("bkctl.toml").write_bytes(b"db = '\xff'\n")
     outcome = bkctl("ranges")
     assert (outcome.code, outcome.stderr) == (
@@ -157,7 +157,7 @@ def test_bytes_that_are_no_utf8_are_refused() -> None:
     )
 
 
-def test_a_file_that_is_not_there_is_refused() -> None:
+def test_a_missing_file_is_refused() -> None:
     for arguments in (["--config", "no.toml", "ranges"], ["ranges", "--config", "no.toml"]):
         outcome = bkctl(*arguments)
         assert outcome.code == 2

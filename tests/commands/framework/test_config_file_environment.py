@@ -1,4 +1,4 @@
-"""What the environment and the configuration file say, as scripts have it."""
+"""Test options that are set in environment variables and the configuration file."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def test_several_paths_have_blanks_between_them(tmp_path):
     assert f"{tmp_path}/a: no such directory" in done.stderr
 
 
-def test_a_variable_that_is_nearly_an_option_is_told(tmp_path):
+def test_a_misspelled_variable_causes_a_warning(tmp_path):
     done = bkctl("tso", "now", env={"BKCTL_JSN": "1", "BKCTL_OTHER": "1"})
     assert "BKCTL_JSN is not an option and is ignored; did you mean BKCTL_JSON?" in done.stderr
     assert "OTHER" not in done.stderr
 
 
-def test_hooks_of_all_commands_are_those_of_backups(tmp_path):
+def test_top_level_hooks_apply_only_to_backup(tmp_path):
     config, heard = tmp_path / "bkctl.toml", tmp_path / "heard"
     hook = f"on-success = 'touch {heard}'\n"
     for text, is_heard in ((hook, False), (f"[verify]\n{hook}", True)):
@@ -39,7 +39,7 @@ def test_hooks_of_all_commands_are_those_of_backups(tmp_path):
         assert heard.exists() is (is_heard and done.code == 0)
 
 
-def test_large_numbers_are_there_as_text_for_tools_that_round_them():
+def test_large_numbers_are_also_written_as_strings():
     (found,) = json.loads(bkctl("tso", "471330101932851201", "--json").stdout)
     assert found["tso_text"] == str(found["tso"]) == "471330101932851201"
     assert "logical_text" not in found

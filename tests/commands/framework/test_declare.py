@@ -24,23 +24,23 @@ from tests.support.console import write_map
 
 
 @pytest.mark.parametrize("text", ["0x74", "0X74", " 74", "74\n"])
-def test_hex_may_be_written_as_it_is_copied(text):
+def test_pasted_hex_keys_are_accepted(text):
     assert parse_key(text, KeyFormat.HEX) == b"t"
 
 
 @given(st.binary(max_size=40))
-def test_an_encoded_key_is_taken_for_the_one_it_is_of(raw_key):
+def test_an_encoded_key_is_decoded(raw_key):
     assert parse_key(encode(raw_key).hex(), KeyFormat.HEX) == raw_key
 
 
-def test_an_encoded_key_is_told_of(capsys):
+def test_an_encoded_key_causes_a_notice(capsys):
     key = b"t" + bytes(7) + b"\x64_r"
     assert parse_key(encode(key).hex().upper(), KeyFormat.HEX) == key
     told = capsys.readouterr().err
     assert f"an encoded key, so the decoded key {key.hex().upper()} is used instead" in told
 
 
-def test_a_name_of_a_table_is_refused_where_none_is_known():
+def test_a_table_name_is_refused_without_schemas():
     with pytest.raises(UsageError, match=r"--start-key: 'shop\.orders' is not a hexadecimal key"):
         KeyOptions(start_key="shop.orders").window()
 
@@ -52,7 +52,7 @@ def test_hex_keys_are_read_in_either_case(raw_key: bytes) -> None:
 
 
 @pytest.mark.parametrize("text", ["7", "7g", "74 80", "0x7", "７４"])  # noqa: RUF001
-def test_what_is_no_hex_is_refused(text: str) -> None:
+def test_invalid_hex_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="two digits per byte"):
         parse_key(text, KeyFormat.HEX)
 
@@ -84,7 +84,7 @@ def test_bad_escapes_are_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["7461", "t", "t-1", "t100_", "t100_x5", "t100_r5_0", "t100r5", f"t1_r{1 << 63}"]
 )
-def test_what_is_no_key_of_a_table_is_refused(text: str) -> None:
+def test_an_invalid_table_key_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="is not a table key; write it like t100"):
         parse_key(text, KeyFormat.TABLE)
 
@@ -100,23 +100,23 @@ def test_a_bad_key_is_named() -> None:
 
 
 @pytest.mark.parametrize(("start", "end"), [("61", "61"), ("62", "61"), ("6100", "61")])
-def test_a_window_of_no_keys_is_refused(start: str, end: str) -> None:
+def test_an_empty_key_range_is_refused(start: str, end: str) -> None:
     with pytest.raises(UsageError, match="--end-key 61 is not after --start-key"):
         KeyOptions(start_key=start, end_key=end).window()
 
 
-def test_missing_keys_are_no_bounds() -> None:
+def test_omitted_keys_leave_the_range_unbounded() -> None:
     assert KeyOptions().window() == (b"", b"")
     assert KeyOptions(start_key="61").window() == (b"a", b"")
 
 
-def test_a_window_of_time_must_not_run_backwards() -> None:
+def test_start_ts_after_end_ts_is_refused() -> None:
     Window(start_ts=5, end_ts=5).check()
     with pytest.raises(UsageError, match=r"--start-ts 6 .* is later than --end-ts 5"):
         Window(start_ts=6, end_ts=5).check()
 
 
-def test_an_end_that_is_still_to_come_is_told_of(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_future_end_ts_causes_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     for text in ("now", "-15m", str(MAX_TSO)):
         Window(end_ts=parse_timestamp(text)).warn_of_future()
     assert capsys.readouterr().err == ""
@@ -126,7 +126,7 @@ def test_an_end_that_is_still_to_come_is_told_of(capsys: pytest.CaptureFixture[s
     )
 
 
-def test_a_store_that_was_written_to_after_now_tells_of_a_wrong_clock(
+def test_a_store_written_in_the_future_reveals_a_wrong_clock(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "db").mkdir()
@@ -138,13 +138,13 @@ def test_a_store_that_was_written_to_after_now_tells_of_a_wrong_clock(
         check_clock([tmp_path])
 
 
-def test_a_rate_is_no_number_of_mebibytes() -> None:
+def test_a_small_rate_without_a_unit_is_refused() -> None:
     assert rate("--rate-limit", "1KiB") == 1024
     with pytest.raises(UsageError, match="--rate-limit: 50 bytes per second is too low"):
         rate("--rate-limit", "50")
 
 
-def test_a_missing_option_says_all_ways_to_give_it() -> None:
+def test_a_missing_option_error_lists_all_ways_to_set_it() -> None:
     assert options.required("--db", 0) == 0
     with pytest.raises(UsageError, match=r"--wal-dir.*BKCTL_WAL_DIR.*wal-dir in bkctl\.toml"):
         options.required("--wal-dir", None)
@@ -171,7 +171,7 @@ def test_region_map_none_is_one_region_over_all_keys() -> None:
     assert skipped == []
 
 
-def test_region_map_of_a_file_keeps_what_it_drops(tmp_path: Path) -> None:
+def test_region_map_file_records_dropped_regions(tmp_path: Path) -> None:
     peer = Peer(1, 1)
     newer = Region(2, b"a", b"c", RegionEpoch(1, 9), (peer,), peer)
     older = Region(3, b"b", b"d", RegionEpoch(1, 8), (peer,), peer)
@@ -182,7 +182,7 @@ def test_region_map_of_a_file_keeps_what_it_drops(tmp_path: Path) -> None:
     assert skipped == []
 
 
-def test_a_region_map_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_region_map_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(RegionMapError, match=r"nowhere\.json"):
         load_region_map(str(tmp_path / "nowhere.json"), None)
 

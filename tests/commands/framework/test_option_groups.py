@@ -1,4 +1,4 @@
-"""Groups of options, also within each other, and those that a resumed backup compares."""
+"""Test option groups, their nesting, and the options that must match when a backup is resumed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bkctl.commands.options.store import Recovery, SourceAccess
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 
-def test_options_come_back_in_their_groups() -> None:
+def test_parsed_options_are_passed_in_their_groups() -> None:
     taken = []
 
     def run(*, asked: BackupOptions) -> None:
@@ -22,7 +22,7 @@ def test_options_come_back_in_their_groups() -> None:
     assert taken == [BackupOptions(jobs=3, access=SourceAccess(allow_minority=True))]
 
 
-def test_what_is_compared_is_written_as_unfinished_backups_have_it() -> None:
+def test_compared_options_use_the_stored_format() -> None:
     assert BackupOptions(jobs=3).compared() == {}
     access = SourceAccess(
         allow_minority=True, raft_log=RaftLogMode.ALL, recovery=Recovery.POINT_IN_TIME

@@ -1,4 +1,4 @@
-"""A keyspace by its id or its name, as a user meets it."""
+"""Test selecting a keyspace by ID or name with --keyspace."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def plan(store: SampleStore, *arguments: object) -> Outcome:
     )
 
 
-def test_a_name_is_as_good_as_an_id(sample_store: SampleStore) -> None:
+def test_a_keyspace_name_works_like_its_id(sample_store: SampleStore) -> None:
     by_id = plan(sample_store, "--keyspace", 66)
     assert by_id.code == 0
     with fake_pd(answering(b'{"id": 66, "name": "orders"}')) as pd:
@@ -34,7 +34,7 @@ def test_a_name_is_as_good_as_an_id(sample_store: SampleStore) -> None:
         ("9" * 10_000, "ID must be from 0 to 16777215"),
     ],
 )
-def test_a_keyspace_that_cannot_be_told_is_refused(
+def test_an_unresolvable_keyspace_is_refused(
     sample_store: SampleStore, keyspace: str, says: str
 ) -> None:
     outcome = plan(sample_store, f"--keyspace={keyspace}")
@@ -43,7 +43,7 @@ def test_a_keyspace_that_cannot_be_told_is_refused(
     assert outcome.stderr.count("\n") == 1
 
 
-def test_a_safe_point_that_is_given_goes_with_a_pd_for_names(sample_store: SampleStore) -> None:
+def test_gc_safe_point_is_allowed_with_pd_for_a_keyspace_name(sample_store: SampleStore) -> None:
     with fake_pd(answering(b'{"id": 66, "name": "orders"}')) as pd:
         arguments = (
             *("backup", "--db", sample_store.path, "--region-map", "none", "--raw"),

@@ -1,4 +1,4 @@
-"""Who may read what a run makes, whatever umask it was started with."""
+"""Test the permissions of created files, regardless of the user's umask."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def all_commands(runs: Runs, store: SampleStore, *options: str) -> None:
 
 
 @pytest.mark.parametrize("umask", some(0o022, soak=(0o000, 0o277)))
-def test_what_is_made_is_its_user_s_alone(
+def test_created_files_are_private_to_the_user(
     umask: int, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     base = tmp_path / "runs"
@@ -129,7 +129,7 @@ def test_what_is_made_is_its_user_s_alone(
 
 
 @pytest.mark.parametrize("umask", some(0o077, soak=(0o000,)))
-def test_the_group_may_read_where_that_is_asked_for(
+def test_group_readable_lets_the_group_read(
     umask: int, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     base = tmp_path / "runs"
@@ -194,7 +194,7 @@ def test_a_hook_runs_with_the_umask_of_the_user(sample_store: SampleStore, tmp_p
 
 
 @pytest.mark.parametrize(("mode", "warns"), [(0o600, False), (0o640, False), (0o644, True)])
-def test_a_key_file_that_others_may_read_draws_a_warning(
+def test_a_key_file_readable_by_others_causes_a_warning(
     mode: int, warns: bool, sample_store: SampleStore, tmp_path: Path
 ) -> None:
     key_file = tmp_path / "key"

@@ -1,4 +1,4 @@
-"""--quiet: a run that goes well says nothing, any other says all."""
+"""Test --quiet: a successful command prints nothing, and a failed one prints all messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def asked(sample_store, tmp_path):
     )
 
 
-def test_a_backup_that_is_published_says_nothing(asked):
+def test_a_successful_quiet_backup_prints_nothing(asked):
     done = bkctl(*asked, "--name", "a", "--start-ts", 5, "--quiet")
     assert (done.code, done.stdout, done.stderr) == (0, "", "")
     told = bkctl(*asked, "--name", "b", "--start-ts", 5)
@@ -23,7 +23,7 @@ def test_a_backup_that_is_published_says_nothing(asked):
     assert "published" in told.stdout
 
 
-def test_one_that_fails_says_what_it_would_have_said(asked, tmp_path):
+def test_a_failed_quiet_backup_prints_all_messages(asked, tmp_path):
     bkctl(*asked, "--name", "a", "-q")
     loud, quiet = (bkctl(*asked, "--name", "a", *more) for more in ((), ("-q",)))
     assert quiet.code == loud.code == 2
@@ -31,14 +31,14 @@ def test_one_that_fails_says_what_it_would_have_said(asked, tmp_path):
     assert "a" in quiet.stderr
 
 
-def test_an_answer_that_was_asked_for_is_given(asked, tmp_path):
+def test_quiet_does_not_suppress_query_results(asked, tmp_path):
     bkctl(*asked, "--name", "a", "-q")
     assert "a" in bkctl("list", "--storage", tmp_path / "repo", "-q").stdout
     document = bkctl("verify", "--storage", tmp_path / "repo", "-q", "--json").document
     assert document["status"] == "ok"
 
 
-def test_damage_is_told(asked, tmp_path):
+def test_corruption_is_reported(asked, tmp_path):
     bkctl(*asked, "--name", "a", "-q")
     next((tmp_path / "repo" / "a").rglob("*.sst")).write_bytes(b"")
     told = bkctl("verify", "--storage", tmp_path / "repo", "-q")

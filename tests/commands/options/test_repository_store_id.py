@@ -1,4 +1,4 @@
-"""A repository with backups of several stores: --store-id says whose are meant."""
+"""Test --store-id in a repository that has backups of several stores."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_store_of_each_backup_is_listed_where_there_are_several(repository: 
     assert [entry["name"] for entry in document["backups"]] == ["two"]
 
 
-def test_latest_is_that_of_the_store(repository: Path, tmp_path: Path) -> None:
+def test_latest_selects_the_newest_backup_of_the_store(repository: Path, tmp_path: Path) -> None:
     to = ("--storage", repository, "--to", tmp_path / "restored", "--dry-run", "--no-verify")
     refused = bkctl("restore", "latest", *to)
     assert (refused.code, "choose one with --store-id" in refused.stderr) == (2, True)
@@ -43,7 +43,7 @@ def test_latest_is_that_of_the_store(repository: Path, tmp_path: Path) -> None:
     assert shown["name"] == "two"
 
 
-def test_latest_is_marked_and_merged_by_its_store(repository: Path) -> None:
+def test_pin_and_merge_resolve_latest_by_store_id(repository: Path) -> None:
     of_one = ("--storage", repository, "--store-id", 1, "--json")
     for command in (("pin",), ("unpin",), ("tag", "--add", "monthly")):
         marked = bkctl(*command, "latest", *of_one).document["backups"]
@@ -52,7 +52,7 @@ def test_latest_is_marked_and_merged_by_its_store(repository: Path) -> None:
     assert "backup one was not made by bkctl" in bkctl("merge", "--dry-run", *of_one).stderr
 
 
-def test_verify_takes_those_of_the_store(repository: Path) -> None:
+def test_verify_selects_backups_by_store_id(repository: Path) -> None:
     at = ("--storage", repository, "--level", "size", "--progress", "none", "--json")
     for names in ((), ("latest",)):
         assert bkctl("verify", *names, *at, "--store-id", 2).document["name"] == "two"

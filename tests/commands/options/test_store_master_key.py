@@ -1,4 +1,4 @@
-"""--master-key: on every command that opens a store, however it is set, and never shown."""
+"""Test that --master-key works on every command that opens a store, and the key is never shown."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def sample(tmp_path: Path) -> tuple[EncryptedStore, Made]:
 
 
 @pytest.mark.thorough
-def test_every_command_that_opens_a_store_takes_it(
+def test_every_command_that_opens_a_store_accepts_master_key(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, made = sample
@@ -43,7 +43,7 @@ def test_every_command_that_opens_a_store_takes_it(
     assert bkctl(*command, env={"BKCTL_MASTER_KEY": str(store.key_file)}).code == 0
 
 
-def test_a_benchmark_makes_no_plain_backups_of_it(
+def test_bench_refuses_an_encrypted_store(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, _ = sample
@@ -54,7 +54,7 @@ def test_a_benchmark_makes_no_plain_backups_of_it(
     assert refused.stderr.endswith("or time `bkctl backup --storage noop://`\n")
 
 
-def test_a_configuration_file_may_name_it(
+def test_master_key_can_be_set_in_the_configuration_file(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, _ = sample
@@ -65,7 +65,7 @@ def test_a_configuration_file_may_name_it(
     assert json.loads(outcome.stdout)["regions"]
 
 
-def test_a_key_that_others_may_read_draws_a_warning(
+def test_a_key_readable_by_others_causes_a_warning(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, _ = sample

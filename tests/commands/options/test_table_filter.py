@@ -1,4 +1,4 @@
-"""TiDB's tables on the command line: filters, and names where keys are shown."""
+"""Test --filter, and TiDB table names in keys on the command line and in output."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_filters_are_for_full_backups_of_tables(shop: Shop, tmp_path: Path) -> N
 
 
 @pytest.mark.thorough
-def test_tables_come_back_by_the_names_they_have_at_the_end(
+def test_tables_are_restored_by_their_names_at_end_ts(
     shop: Shop, chain: Path, tmp_path: Path
 ) -> None:
     def restored(backup_name: str, table: str) -> dict[bytes, bytes]:
@@ -134,7 +134,7 @@ def test_keys_are_shown_by_the_names_of_tables(shop: Shop, chain: Path) -> None:
     assert document["tables"] == ["shop.orders", "shop.parts", "test.other"]
 
 
-def test_rows_are_read_by_the_names_that_tables_have_at_the_end(shop: Shop, chain: Path) -> None:
+def test_rows_are_read_by_table_names_at_end_ts(shop: Shop, chain: Path) -> None:
     at = ("--storage", chain)
     row = row_key(shop.orders, number(3))
     for name, backup_name, ts in (
@@ -180,9 +180,7 @@ def test_a_table_is_read_page_by_page(chain: Path) -> None:
     assert [line.split()[1] for line in found] == [f"id={n}" for n in range(30) if n != 4]
 
 
-def test_keys_by_the_names_of_tables_are_taken_everywhere(
-    shop: Shop, chain: Path, tmp_path: Path
-) -> None:
+def test_all_commands_accept_keys_with_table_names(shop: Shop, chain: Path, tmp_path: Path) -> None:
     own = row_key(shop.orders, b"")[:9]
     store = ("--db", shop.path, "--region-map", "store", "--progress", "none")
     at, repository = ("--end-ts", shop.last_ts), ("--storage", tmp_path / "new")
@@ -234,7 +232,7 @@ def test_keys_by_the_names_of_tables_are_taken_everywhere(
         ),
     ],
 )
-def test_names_that_mean_no_keys_are_told(
+def test_unresolvable_table_names_are_reported(
     shop: Shop, tmp_path: Path, arguments: tuple[str, ...], words: str
 ) -> None:
     more = ("--storage", tmp_path / "b") if arguments[0] == "backup" else ()
@@ -258,7 +256,7 @@ def test_ranges_of_some_tables(shop: Shop) -> None:
     assert bkctl("ranges", "--region-map", "x.json", "--filter", "a.b").code == 2
 
 
-def test_locked_keys_are_told_by_the_names_of_tables(shop: Shop, tmp_path: Path) -> None:
+def test_locked_keys_are_reported_with_table_names(shop: Shop, tmp_path: Path) -> None:
     shutil.copytree(shop.path, tmp_path / "store")
     with TikvStore(tmp_path / "store") as store:
         key = row_key(shop.orders, number(44))
@@ -270,9 +268,7 @@ def test_locked_keys_are_told_by_the_names_of_tables(shop: Shop, tmp_path: Path)
 
 
 @pytest.mark.thorough
-def test_keys_that_a_backup_lacks_are_told_by_the_names_of_tables(
-    shop: Shop, tmp_path: Path
-) -> None:
+def test_missing_keys_are_reported_with_table_names(shop: Shop, tmp_path: Path) -> None:
     cut = row_key(shop.orders, number(10))
     region_map = tmp_path / "map.json"
     document = bkctl("regions", "--db", shop.path).document
@@ -289,7 +285,7 @@ def test_keys_that_a_backup_lacks_are_told_by_the_names_of_tables(
 
 
 @pytest.mark.thorough
-def test_what_differs_from_an_incremental_backup_is_told_by_names(
+def test_incremental_differences_are_reported_with_table_names(
     shop: Shop, chain: Path, tmp_path: Path
 ) -> None:
     shutil.copytree(shop.path, tmp_path / "store")
@@ -301,7 +297,7 @@ def test_what_differs_from_an_incremental_backup_is_told_by_names(
     assert (outcome.code, "(shop.Sales_r44)" in outcome.stdout) == (5, True)
 
 
-def test_schemas_can_be_left_out_or_insisted_on(shop: Shop, tmp_path: Path) -> None:
+def test_schemas_can_be_omitted_or_required(shop: Shop, tmp_path: Path) -> None:
     backup(shop, tmp_path, "--end-ts", shop.first_ts, "--name", "without", "--no-schemas")
     assert "txn (br restore txn)" in bkctl("show", "without", "--storage", tmp_path).stdout
     source = ("--db", shop.path, "--region-map", "store", "--storage", tmp_path)
@@ -311,7 +307,7 @@ def test_schemas_can_be_left_out_or_insisted_on(shop: Shop, tmp_path: Path) -> N
 
 
 @pytest.mark.thorough
-def test_an_unfinished_backup_is_taken_up_cut_as_it_is(shop: Shop, tmp_path: Path) -> None:
+def test_a_resumed_backup_keeps_its_original_layout(shop: Shop, tmp_path: Path) -> None:
     shutil.copytree(shop.path, tmp_path / "store")
     key = row_key(shop.orders, number(44))
     with TikvStore(tmp_path / "store") as store:
@@ -331,7 +327,9 @@ def test_an_unfinished_backup_is_taken_up_cut_as_it_is(shop: Shop, tmp_path: Pat
 
 
 @pytest.mark.thorough
-def test_redacted_nothing_tells_a_key_or_a_name(shop: Shop, chain: Path, tmp_path: Path) -> None:
+def test_redacted_output_has_no_keys_or_table_names(
+    shop: Shop, chain: Path, tmp_path: Path
+) -> None:
     store = ("--db", shop.path, "--region-map", "store")
     in_chain = ("--storage", chain)
     log_file = tmp_path / "log"

@@ -1,4 +1,4 @@
-"""Completion, asked for as shells do, and by pressing Tab in the real ones."""
+"""Test tab completion, both through `bkctl __complete` and in real shells."""
 
 from __future__ import annotations
 
@@ -64,17 +64,17 @@ def repository(tmp_path: Path) -> Path:
         (["nonsense", "--he"], ["--help"]),
     ],
 )
-def test_what_fits_is_offered(words: list[str], expected: list[str]) -> None:
+def test_matching_candidates_are_offered(words: list[str], expected: list[str]) -> None:
     assert offered(*words) == expected
 
 
-def test_what_is_given_once_is_offered_no_more_but_lists_are() -> None:
+def test_only_repeatable_options_are_offered_again() -> None:
     left = offered("backup", "--db", "a", "--json", "--")
     assert "--db" in left
     assert "--json" not in left
 
 
-def test_names_of_whole_backups_are_offered_newest_first(repository: Path) -> None:
+def test_complete_backups_are_offered_newest_first(repository: Path) -> None:
     storage = f"--storage=local://{repository}"
     assert offered("show", storage, "") == ["latest", "night-2", "night-1"]
     assert offered("restore", "--storage", str(repository), "--name", "n") == ["night-2", "night-1"]
@@ -82,7 +82,7 @@ def test_names_of_whole_backups_are_offered_newest_first(repository: Path) -> No
     assert offered("verify", "n", env={"BKCTL_STORAGE": str(repository)}) == ["night-2", "night-1"]
 
 
-def test_the_repository_of_the_configuration_file_counts(repository: Path) -> None:
+def test_the_configured_repository_is_used(repository: Path) -> None:
     config = repository / "c.toml"
     config.write_text(f"storage = {str(repository)!r}\n")
     assert offered("show", "--config", str(config), "n") == ["night-2", "night-1"]
@@ -90,7 +90,7 @@ def test_the_repository_of_the_configuration_file_counts(repository: Path) -> No
     assert offered("show", "--config", str(config), "n") == []
 
 
-def test_bash_gets_what_it_will_put_for_the_part_behind_a_colon_or_equals_sign() -> None:
+def test_bash_completes_the_text_after_a_colon_or_equals_sign() -> None:
     assert in_bash("bkctl backup --progress=pl", "pl") == ["plain"]
     assert in_bash("bkctl backup --progress=", "") == ["auto", "rich", "plain", "none"]
     assert in_bash("bkctl backup --progress ", "") == ["auto", "rich", "plain", "none"]

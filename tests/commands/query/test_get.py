@@ -1,4 +1,4 @@
-"""`bkctl get` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl get`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def rows(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str
     return found
 
 
-def test_a_key_is_shown_with_where_it_is_from(repository: Path, rows: dict[str, Rows]) -> None:
+def test_a_key_is_shown_with_its_source_backup(repository: Path, rows: dict[str, Rows]) -> None:
     key = next(iter(rows["incr"]))
     outcome = bkctl("get", key.hex(), "--storage", repository)
     assert outcome.code == 0, outcome.stderr
@@ -83,7 +83,7 @@ def test_a_value_alone_is_written_byte_for_byte(
     assert (tmp_path / "value").read_bytes() == value
 
 
-def test_what_is_deleted_absent_or_unknown_is_told_apart(
+def test_deleted_absent_and_uncovered_keys_are_distinguished(
     repository: Path, rows: dict[str, Rows], sample_store: SampleStore, tmp_path: Path
 ) -> None:
     deleted = next(key for key in rows["full"] if key not in rows["incr"])
@@ -103,7 +103,7 @@ def test_what_is_deleted_absent_or_unknown_is_told_apart(
     assert "unknown, because the key is not covered by b" in outcome.stderr
 
 
-def test_damage_has_its_exit_code(own_chain: Path, rows: dict[str, Rows]) -> None:
+def test_corruption_has_its_own_exit_code(own_chain: Path, rows: dict[str, Rows]) -> None:
     for file in files_of(own_chain, "full"):
         path = own_chain / "full" / file.name
         content = bytearray(path.read_bytes())
@@ -119,7 +119,7 @@ def test_damage_has_its_exit_code(own_chain: Path, rows: dict[str, Rows]) -> Non
     ("arguments", "words"),
     [
         (("xyz",), "not a hexadecimal key"),
-        (("",), "KEY is empty"),
+        (("",), "the KEY argument is empty"),
         (("00", "ful"), "did you mean full?"),
         (("00", "../x"), "there is no backup"),
         (("00", "--json", "--value-only"), "cannot be used together"),

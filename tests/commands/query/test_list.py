@@ -1,4 +1,4 @@
-"""`bkctl list` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl list`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_chains_are_drawn_as_chains(repository: LocalStorage) -> None:
     assert lines[-1].startswith("total: 3 complete backups, 1 unfinished, 1 damaged")
 
 
-def test_a_month_of_nights_is_no_wider_than_a_few(tmp_path: Path) -> None:
+def test_a_long_chain_does_not_widen_the_list(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path)
     for night in range(31):
         name, window = f"night-{night:02}", (night, night + 1)
@@ -63,13 +63,13 @@ def test_a_month_of_nights_is_no_wider_than_a_few(tmp_path: Path) -> None:
     assert max(map(len, named)) <= 80
 
 
-def test_the_window_is_told_as_time_and_as_tso(repository: LocalStorage) -> None:
+def test_the_time_range_is_shown_as_time_and_tso(repository: LocalStorage) -> None:
     told = bkctl("list", "--storage", repository.url).stdout
     assert "2109-05-15T07:35:11.104Z to 2248-09-26T15:10:22.208Z" in told
     assert f"TSO {1 << 60} to {1 << 61}" in told
 
 
-def test_one_json_document_says_the_same(repository: LocalStorage) -> None:
+def test_json_output_has_the_same_data(repository: LocalStorage) -> None:
     document = bkctl("list", "--storage", repository.url, "--json").document
     backups = {entry["name"]: entry for entry in document["backups"]}
     assert {name: entry["state"] for name, entry in backups.items()} == {
@@ -94,7 +94,7 @@ def test_an_empty_repository_says_so(tmp_path: Path) -> None:
     assert document["backups"] == []
 
 
-def test_a_repository_that_is_not_there_is_an_error(tmp_path: Path) -> None:
+def test_a_missing_repository_is_an_error(tmp_path: Path) -> None:
     outcome = bkctl("list", "--storage", tmp_path / "nowhere")
     assert (outcome.code, outcome.stdout) == (1, "")
     assert "nowhere" in outcome.stderr
@@ -124,7 +124,7 @@ def state_of(storage: LocalStorage, name: str) -> tuple[bool | None, int]:
     return entry["running"], entry["size"]
 
 
-def test_a_run_at_work_is_told_from_one_that_was_killed(tmp_path: Path) -> None:
+def test_running_and_killed_backups_are_distinguished(tmp_path: Path) -> None:
     storage = LocalStorage(tmp_path / "repo")
     here = this_process("backup", time.time())
     begun(storage, "open", here)

@@ -1,4 +1,4 @@
-"""The pages that `list --html` and `show --html` write, as a browser meets them."""
+"""Test the HTML pages that `list --html` and `show --html` write."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def page_of(repository: Path, *command: str) -> str:
     return path.read_text("utf-8")
 
 
-def test_whatever_is_shown_is_text(pages: dict[str, str]) -> None:
+def test_all_values_are_escaped_as_text(pages: dict[str, str]) -> None:
     for name, source in pages.items():
         text = Page(source).text
         assert "\x1b" not in source
@@ -141,7 +141,7 @@ def test_whatever_is_shown_is_text(pages: dict[str, str]) -> None:
     assert "<i>write" in Page(pages["show"]).text
 
 
-def test_the_list_tells_what_there_is_and_what_is_amiss(pages: dict[str, str]) -> None:
+def test_the_list_page_shows_backups_and_problems(pages: dict[str, str]) -> None:
     text = Page(pages["list"]).text
     assert "2complete backups" in text
     assert "torn: damaged; " in text
@@ -150,7 +150,7 @@ def test_the_list_tells_what_there_is_and_what_is_amiss(pages: dict[str, str]) -
     assert "2026-11-23 10:15 to 11-24 10:15 · pinned" in text
 
 
-def test_one_backup_is_told_with_its_chain_and_how_its_run_went(pages: dict[str, str]) -> None:
+def test_the_backup_page_shows_its_chain_and_statistics(pages: dict[str, str]) -> None:
     text = Page(pages["show"]).text
     for told in (
         "Backup chain, in restore order",
@@ -165,7 +165,7 @@ def test_one_backup_is_told_with_its_chain_and_how_its_run_went(pages: dict[str,
     assert pages["show"].count("<rect") == 75
 
 
-def test_a_backup_that_does_not_tell_its_pace_says_so(repository: Path) -> None:
+def test_missing_throughput_data_is_noted(repository: Path) -> None:
     path = repository / "full" / "report.json"
     before = path.read_bytes()
     told = json.loads(before)
@@ -189,7 +189,7 @@ def test_redacted_pages_have_no_keys(repository: Path) -> None:
         assert key not in text
 
 
-def test_a_page_is_replaced_in_one_step_and_is_the_user_s_own(repository: Path) -> None:
+def test_a_page_is_replaced_atomically_with_the_users_umask(repository: Path) -> None:
     folder = repository.parent / "www"
     folder.mkdir()
     path = folder / "backups.html"
@@ -215,7 +215,7 @@ def test_a_page_that_cannot_be_written_is_refused_before_anything_is_read(tmp_pa
             assert outcome.stderr.count("\n") == 1
 
 
-def test_a_browser_shows_them_whole_at_any_width(pages: dict[str, str], tmp_path: Path) -> None:
+def test_pages_fit_any_browser_width(pages: dict[str, str], tmp_path: Path) -> None:
     browser = shutil.which("chromium") or shutil.which("google-chrome")
     if browser is None:
         pytest.skip("there is no Chromium here")

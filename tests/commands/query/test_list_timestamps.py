@@ -1,4 +1,4 @@
-"""Times that no calendar has: in reports, in claims, and those of files."""
+"""Test out-of-range times in reports, in-progress markers and file modification times."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def looked_at(folder: Path) -> list[Outcome]:
         ("seconds", 10**400),
     ],
 )
-def test_times_of_a_report(folder: Path, field: str, value: object) -> None:
+def test_out_of_range_times_in_a_report(folder: Path, field: str, value: object) -> None:
     path = folder / "report.json"
     path.write_text(json.dumps({**json.loads(path.read_text()), field: value}))
     shown, shown_json, listed, *_ = looked_at(folder)
@@ -61,14 +61,14 @@ def test_times_of_a_report(folder: Path, field: str, value: object) -> None:
 
 
 @pytest.mark.parametrize("started_at", ["x" * 5000, "\x1b[2J", "9999-12-31T23:59:59-23:59", 7])
-def test_times_of_a_claim(folder: Path, started_at: object) -> None:
+def test_out_of_range_times_in_an_in_progress_marker(folder: Path, started_at: object) -> None:
     (folder / "backup.lock").write_text(json.dumps({"host": "h", "started_at": started_at}))
     (folder / "backupmeta").unlink()
     assert [outcome.code for outcome in looked_at(folder)] == [0] * 6
 
 
 @pytest.mark.parametrize("seconds", [-(1 << 33), 0, (1 << 33), 253_402_300_800])
-def test_times_of_files(folder: Path, seconds: int) -> None:
+def test_out_of_range_file_times(folder: Path, seconds: int) -> None:
     (folder / "report.json").unlink()
     for path in folder.iterdir():
         os.utime(path, (seconds, seconds))

@@ -37,7 +37,7 @@ def bad_map(tmp_path: Path) -> Path:
     )
 
 
-def test_a_sound_map_ends_with_0(sound_map: Path) -> None:
+def test_a_valid_map_exits_with_0(sound_map: Path) -> None:
     for arguments in (["--region-map", sound_map], ["--region-map", sound_map, "--check"]):
         outcome = bkctl("regions", *arguments)
         assert outcome.code == 0
@@ -89,7 +89,7 @@ def test_an_empty_map_is_one_gap(tmp_path: Path) -> None:
     assert outcome.document["gaps"] == [{"start_key": "", "end_key": ""}]
 
 
-def test_a_file_that_is_no_map_ends_with_2(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_map_exits_with_2(tmp_path: Path) -> None:
     path = tmp_path / "broken.json"
     path.write_text('{"regions": [{"id": 0}]}')
     outcome = bkctl("regions", "--region-map", path)
@@ -118,7 +118,7 @@ def test_a_store_prints_its_own_regions_as_a_region_map(
     assert bkctl("ranges", "--db", sample_store.path, "--region-map", path).code == 0
 
 
-def test_what_is_asked_for_here_decides_between_store_and_map(
+def test_the_command_line_decides_between_store_and_map(
     sample_store: SampleStore, bad_map: Path
 ) -> None:
     env = {"BKCTL_DB": str(sample_store.path), "BKCTL_REGION_MAP": str(bad_map)}

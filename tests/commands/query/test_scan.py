@@ -1,4 +1,4 @@
-"""`bkctl scan` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl scan`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def rows(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> list[tup
     return sorted(rows_of(target).items())
 
 
-def test_all_keys_come_page_by_page(repository: Path, rows: list[tuple[bytes, bytes]]) -> None:
+def test_paging_returns_all_keys(repository: Path, rows: list[tuple[bytes, bytes]]) -> None:
     found = []
     start = ""
     while True:
@@ -48,7 +48,7 @@ def test_all_keys_come_page_by_page(repository: Path, rows: list[tuple[bytes, by
         assert whole == {"pairs": found, "not_covered": [], "left": []}
 
 
-def test_a_range_is_a_line_a_key(repository: Path, rows: list[tuple[bytes, bytes]]) -> None:
+def test_scan_prints_one_line_per_key(repository: Path, rows: list[tuple[bytes, bytes]]) -> None:
     window = ("--start-key", rows[3][0].hex(), "--end-key", rows[9][0].hex())
     outcome = bkctl("scan", "incr", "--storage", repository, *window)
     assert (outcome.code, outcome.stderr) == (0, "")
@@ -59,7 +59,7 @@ def test_a_range_is_a_line_a_key(repository: Path, rows: list[tuple[bytes, bytes
     assert f"(continue with --start-key {start} --end-key {end})" in cut.stderr
 
 
-def test_keys_that_nobody_knows_of_are_told(
+def test_uncovered_keys_are_reported(
     sample_store: SampleStore, rows: list[tuple[bytes, bytes]], tmp_path: Path
 ) -> None:
     edge = rows[20][0]
@@ -75,7 +75,7 @@ def test_keys_that_nobody_knows_of_are_told(
 
 
 @pytest.mark.parametrize("command", [("get", "61"), ("scan",)])
-def test_users_data_is_not_asked_for_and_hidden(command: tuple[str, ...], tmp_path: Path) -> None:
+def test_redact_is_refused(command: tuple[str, ...], tmp_path: Path) -> None:
     refused = bkctl(*command, "--redact", "--storage", tmp_path)
     assert (refused.code, refused.stdout) == (2, "")
     assert "--redact would hide the keys" in refused.stderr

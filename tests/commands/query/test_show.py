@@ -1,4 +1,4 @@
-"""`bkctl show` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl show`."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_single_backup_of_br_is_shown() -> None:
     assert document["report"] is None
 
 
-def test_a_missing_file_is_no_reason_to_show_nothing(repository: Path) -> None:
+def test_a_backup_with_a_missing_file_is_still_shown(repository: Path) -> None:
     for path in (repository / "full").glob("*.sst"):
         path.unlink()
     outcome = bkctl("show", "full", "--storage", repository)

@@ -48,7 +48,7 @@ def test_json_is_one_list_of_all_values() -> None:
     ("values", "ago_ms"),
     [([], 0), (["-"], 0), (["now"], 0), (["-15m"], 900_000), (["-2h"], 7_200_000)],
 )
-def test_now_and_times_ago_count_from_the_clock(values: list[str], ago_ms: int) -> None:
+def test_now_and_relative_times_use_the_clock(values: list[str], ago_ms: int) -> None:
     before = time.time_ns() // 1_000_000
     (converted,) = bkctl("tso", "--json", *values).document
     after = time.time_ns() // 1_000_000
@@ -56,7 +56,7 @@ def test_now_and_times_ago_count_from_the_clock(values: list[str], ago_ms: int) 
 
 
 @pytest.mark.parametrize("value", ["yesterday", "--bogus", "18446744073709551616", ""])
-def test_what_is_no_timestamp_is_refused(value: str) -> None:
+def test_an_invalid_timestamp_is_refused(value: str) -> None:
     outcome = bkctl("tso", value)
     assert (outcome.code, outcome.stdout) == (2, "")
     assert outcome.stderr.startswith("bkctl: ")

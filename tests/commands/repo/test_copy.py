@@ -1,4 +1,4 @@
-"""`bkctl copy` between places of all kinds, with no key for what is encrypted."""
+"""Test `bkctl copy` between storage types, including encrypted backups without their key."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]
 KEY = bytes(range(32))
 
 
-def test_an_encrypted_backup_goes_from_place_to_place_and_comes_back_the_same(
+def test_an_encrypted_backup_is_unchanged_after_a_round_trip(
     sample_store: SampleStore, endpoints: Endpoints, tmp_path: Path
 ) -> None:
     source, back = tmp_path / "source", tmp_path / "back"
@@ -43,9 +43,7 @@ def test_an_encrypted_backup_goes_from_place_to_place_and_comes_back_the_same(
     assert bkctl("verify", "--storage", back, "--level", "deep", *options).code == 0
 
 
-def test_what_keeps_a_copy_from_being_made_has_its_exit_code(
-    sample_store: SampleStore, tmp_path: Path
-) -> None:
+def test_each_copy_failure_has_its_exit_code(sample_store: SampleStore, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     backup(sample_store.path, source, end_ts=1 << 60, name="b")
     assert "1 backup would be copied" in bkctl("copy", source, target, "--dry-run").stdout

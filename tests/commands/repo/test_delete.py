@@ -1,4 +1,4 @@
-"""`bkctl delete` as a user meets it."""
+"""Test the output and exit codes of `bkctl delete`."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def test_a_dry_run_says_what_the_deletion_does(repository: Path) -> None:
     assert there(repository) == {"left"}
 
 
-def test_a_leftover_goes_at_once(repository: Path) -> None:
+def test_an_unfinished_backup_is_deleted_immediately(repository: Path) -> None:
     done = bkctl("delete", "left", "--storage", repository)
     assert (done.code, "removed: 0 backups, 1 leftover, " in done.stdout) == (0, True)
     assert there(repository) == {"full", "incr"}
 
 
-def test_a_damaged_backup_goes_without_a_warning(repository: Path) -> None:
+def test_a_corrupt_backup_is_deleted_without_a_warning(repository: Path) -> None:
     (repository / "incr" / "backupmeta").write_bytes(b"\xff" * 9)
     done = bkctl("delete", "incr", "--storage", repository)
     assert (done.code, done.stderr) == (0, "")

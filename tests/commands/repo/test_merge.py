@@ -1,4 +1,4 @@
-"""`bkctl merge` as a user or a script meets it, and as a kill or a signal leaves it."""
+"""Test the output and exit codes of `bkctl merge`, and its behavior when killed or interrupted."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def assert_exact(report: dict[str, object]) -> None:
 
 
 @pytest.mark.thorough
-def test_a_merge_says_what_it_made(week: Path) -> None:
+def test_a_merge_reports_the_new_backup(week: Path) -> None:
     done = bkctl("merge", "--storage", week, "--progress", "none")
     assert done.code == 0, done.stderr
     assert f"{FULL}: published" in done.stdout
@@ -75,7 +75,7 @@ def test_json_is_the_report(week: Path) -> None:
     assert (nothing.code, nothing.document["status"]) == (0, "nothing")
 
 
-def test_a_dry_run_says_what_would_be_made(week: Path) -> None:
+def test_a_dry_run_reports_the_planned_backup(week: Path) -> None:
     planned = bkctl("merge", "b2", "--storage", week, "--dry-run", "--json")
     assert planned.code == 0
     assert planned.document["status"] == "planned"
@@ -184,9 +184,7 @@ def duration(made_week: Path, tmp_path_factory: pytest.TempPathFactory) -> float
 
 
 @pytest.mark.thorough
-def test_killed_at_random_moments_nothing_half_done_looks_whole(
-    week: Path, duration: float
-) -> None:
+def test_a_killed_merge_never_looks_complete(week: Path, duration: float) -> None:
     rng = random.Random(5)
     for _ in range(rounds(2, 20)):
         running = start(week, "--name", "m")
@@ -220,7 +218,7 @@ def test_killed_at_random_moments_nothing_half_done_looks_whole(
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGTERM, 143), soak=((signal.SIGINT, 130),))
 )
-def test_interrupting_cleans_up_and_publishes_nothing(
+def test_interrupting_cleans_up_and_finalizes_nothing(
     signum: signal.Signals, code: int, week: Path, duration: float
 ) -> None:
     rng = random.Random(int(signum))
@@ -245,7 +243,7 @@ def test_interrupting_cleans_up_and_publishes_nothing(
     assert_exact(done.document)
 
 
-def test_a_full_backup_at_the_end_is_not_in_its_way(week: Path) -> None:
+def test_a_full_backup_at_the_same_end_ts_does_not_conflict(week: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     taken = bkctl(
         "backup",

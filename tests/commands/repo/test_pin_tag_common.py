@@ -1,4 +1,4 @@
-"""`bkctl pin`, `unpin` and `tag`, and what they mean to the other commands."""
+"""Test `bkctl pin`, `unpin` and `tag`, and their effect on other commands."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_pinned_backup_and_its_base_stay_until_it_is_unpinned(repository: Path
     assert there(repository) == {"full4", "left"}
 
 
-def test_prune_keeps_tags_that_it_is_told_to(repository: Path) -> None:
+def test_prune_keeps_backups_selected_by_keep_tag(repository: Path) -> None:
     at = ("--storage", repository)
     assert bkctl("tag", "full2", "full1", "--add", "monthly", "--add", "x", *at).code == 0
     assert bkctl("tag", "full1", "--remove", "monthly", *at).stdout == "full1: not pinned, tags x\n"
@@ -56,7 +56,7 @@ def test_prune_keeps_tags_that_it_is_told_to(repository: Path) -> None:
     assert kept == {"full2": ["tagged monthly"], "full3": ["tagged audit"], "full4": ["the newest"]}
 
 
-def test_what_can_be_no_tag_does_not_pass_for_one_that_nothing_has(repository: Path) -> None:
+def test_an_invalid_tag_is_refused_rather_than_unmatched(repository: Path) -> None:
     before = there(repository)
     run = bkctl("prune", "--storage", repository, "--keep-tag", "monthly,audit")
     assert (run.code, "invalid tag 'monthly,audit'" in run.stderr) == (2, True)
@@ -75,7 +75,7 @@ def test_too_many_tags_of_one_backup_change_none(repository: Path) -> None:
     assert not (repository / "full2" / "tags.json").exists()
 
 
-def test_marks_are_listed_and_shown_and_are_no_damage(repository: Path) -> None:
+def test_pins_and_tags_are_shown_and_pass_verification(repository: Path) -> None:
     at = ("--storage", repository)
     assert bkctl("list", *at).stdout.splitlines()[0].split()[-1] == "kvs"
     bkctl("pin", "latest", *at)
@@ -92,7 +92,7 @@ def test_marks_are_listed_and_shown_and_are_no_damage(repository: Path) -> None:
     assert (verified.code, verified.stderr) == (0, "")
 
 
-def test_unreadable_marks_are_told_and_keep_the_backup(repository: Path) -> None:
+def test_unreadable_pins_are_reported_and_keep_the_backup(repository: Path) -> None:
     (repository / "full1" / "tags.json").write_bytes(b"\x00")
     at = ("--storage", repository)
     assert "cannot be parsed; the backup is treated as pinned" in bkctl("list", *at).stdout
@@ -112,7 +112,7 @@ def test_unreadable_marks_are_told_and_keep_the_backup(repository: Path) -> None
         (("tag", "full1", "--add", "a", "--set", "b"), "--set cannot be used with"),
     ],
 )
-def test_what_is_refused_changes_nothing(
+def test_a_refused_command_changes_nothing(
     repository: Path, arguments: tuple[str, ...], message: str
 ) -> None:
     refused = bkctl(*arguments, "--storage", repository)

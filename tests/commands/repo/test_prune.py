@@ -1,4 +1,4 @@
-"""`bkctl prune` as a user or a cron job meets it, and killed where it hurts."""
+"""Test the output and exit codes of `bkctl prune`, and its behavior when killed."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_dry_run_says_why_and_changes_nothing(repository: Path) -> None:
     assert names(repository) == before
 
 
-def test_what_is_told_is_done(repository: Path) -> None:
+def test_the_printed_plan_is_executed(repository: Path) -> None:
     told = prune(repository, "--keep-last", 1, "--dry-run", "--json").document
     assert (told["dry_run"], told["freed"]["backups"]) == (True, 4)
     size = sum(path.stat().st_size for path in repository.rglob("*") if path.is_file())
@@ -121,7 +121,7 @@ def test_a_missing_repository_and_an_empty_one(tmp_path: Path) -> None:
     assert (empty.code, empty.stdout.rstrip().endswith("no backups")) == (0, True)
 
 
-def test_a_damaged_backup_is_warned_of(repository: Path) -> None:
+def test_a_corrupt_backup_causes_a_warning(repository: Path) -> None:
     (repository / "full2" / "backupmeta").write_bytes(b"\xff" * 9)
     done = prune(repository, "--keep-last", 1)
     assert done.code == 0
@@ -144,9 +144,7 @@ def killed_at(repository: Path, number: int) -> tuple[int, str]:
 
 
 @pytest.mark.thorough
-def test_killed_at_random_points_all_that_is_listed_is_whole(
-    repository: Path, tmp_path: Path
-) -> None:
+def test_listed_backups_stay_valid_after_random_kills(repository: Path, tmp_path: Path) -> None:
     undisturbed = tmp_path / "undisturbed"
     shutil.copytree(repository, undisturbed)
     code, said = killed_at(undisturbed, 0)

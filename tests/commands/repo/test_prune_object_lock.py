@@ -1,4 +1,4 @@
-"""Whatever publishes backups has them kept, if the URL says so; prune leaves them whole."""
+"""Test that new backups get the object lock that the URL requests, and that prune keeps them."""
 
 from __future__ import annotations
 

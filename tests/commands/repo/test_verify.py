@@ -1,4 +1,4 @@
-"""`bkctl verify` as a user or a script meets it: what it prints, and its exit codes."""
+"""Test the output and exit codes of `bkctl verify`."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_the_json_document(level: str, repository: Path) -> None:
     }
 
 
-def test_of_seven_parts_one_finds_the_damage_and_all_say_that_they_are_parts(
+def test_exactly_one_of_seven_subsets_finds_the_corruption(
     repository: Path,
 ) -> None:
     name = damage(repository)
@@ -104,7 +104,7 @@ def test_of_seven_parts_one_finds_the_damage_and_all_say_that_they_are_parts(
         (("--subset", "1/7", "--against", "."), "--against compares all keys"),
     ],
 )
-def test_parts_that_make_no_sense_are_refused(options: tuple[str, ...], message: str) -> None:
+def test_invalid_subsets_are_refused(options: tuple[str, ...], message: str) -> None:
     done = verify("--storage", ".", *options)
     assert (done.code, message in done.stderr) == (2, True)
 
@@ -128,7 +128,7 @@ def test_damage_is_listed_and_is_exit_code_5(repository: Path) -> None:
     assert None in [entry["offset"] for entry in document["damages"]]
 
 
-def test_all_backups_are_verified_whatever_one_is_like(repository: Path) -> None:
+def test_one_bad_backup_does_not_stop_verify_all(repository: Path) -> None:
     name = damage(repository, "mid")
     (repository / "zero").mkdir()
     (repository / "zero" / "backupmeta").write_bytes(b"\xff")
@@ -143,7 +143,7 @@ def test_all_backups_are_verified_whatever_one_is_like(repository: Path) -> None
     assert done.document[2]["damages"][0]["file"] == "backupmeta"
 
 
-def test_of_several_names_one_that_is_no_backup_fails_the_run(repository: Path) -> None:
+def test_one_unknown_name_among_several_fails_the_command(repository: Path) -> None:
     done = verify("end", "none", "mid", "--storage", repository, "--level", "size", "--json")
     assert [entry["status"] for entry in done.document] == ["ok", "failed", "ok"]
     assert "does not exist" in done.document[1]["errors"][0]
@@ -169,7 +169,7 @@ def test_mistakes_are_exit_code_2(args: list[str], says: str, repository: Path) 
     assert "Traceback" not in done.stderr
 
 
-def test_an_unfinished_backup_is_none(repository: Path) -> None:
+def test_an_unfinished_backup_cannot_be_verified(repository: Path) -> None:
     (repository / "end" / "backupmeta").unlink()
     assert verify("end", "--storage", repository).code == 2
     assert verify("--storage", repository).stdout.startswith("mid: valid")
@@ -224,7 +224,7 @@ def test_against_another_store_the_first_keys_are_named(repository: Path, tmp_pa
     )
 
 
-def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
+def test_chain_differences_are_reported_with_known_and_unknown_causes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Its backups go by timestamps alone, as earlier releases did, and so can be wrong.
@@ -283,7 +283,7 @@ def test_a_chain_is_told_with_causes_and_with_what_nobody_can_tell(
     assert told["causes"] == {"collected": 2, "late": 1}
 
 
-def test_a_pd_that_does_not_answer_leaves_open_how_far_collection_has_come(tmp_path: Path) -> None:
+def test_an_unreachable_pd_leaves_the_gc_safe_point_unknown(tmp_path: Path) -> None:
     chain = Chain(tmp_path)
     chain.commit(b"a", 10)
     chain.back_up("full", 100)
@@ -295,7 +295,7 @@ def test_a_pd_that_does_not_answer_leaves_open_how_far_collection_has_come(tmp_p
     assert "cannot get the GC safe point from PD: " in done.stderr
 
 
-def test_a_store_or_map_that_is_none_is_exit_code_2(repository: Path, tmp_path: Path) -> None:
+def test_an_invalid_store_or_map_is_exit_code_2(repository: Path, tmp_path: Path) -> None:
     done = verify("--storage", repository, "--against", tmp_path / "none")
     assert done.code == 2
     (tmp_path / "map.json").write_text("{")
@@ -321,13 +321,13 @@ def test_progress_and_damage_go_to_stderr(repository: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_the_real_backup_of_a_cluster_is_whole() -> None:
+def test_the_real_backup_of_a_cluster_is_valid() -> None:
     done = process("verify", "br-raw-v5.2.1", "--storage", require_shared(), "--level", "deep")
     assert done.returncode == 0
     assert done.stdout.startswith("br-raw-v5.2.1: valid (level deep, 2 files, 12.0 KiB read, ")
 
 
-def test_an_interrupt_ends_it_without_a_word_too_many(repository: Path) -> None:
+def test_an_interrupt_stops_verify_without_extra_output(repository: Path) -> None:
     pipe: Any = subprocess.PIPE
     command = [sys.executable, "-m", "bkctl", "verify", "--storage", repository, "--all"]
     with subprocess.Popen(
@@ -346,7 +346,7 @@ def test_an_interrupt_ends_it_without_a_word_too_many(repository: Path) -> None:
     assert "Traceback" not in stderr
 
 
-def test_no_flip_ever_ends_in_a_traceback(
+def test_bit_flips_never_cause_a_traceback(
     repository: Path, flip_bytes: Callable[[Path, int, int], None]
 ) -> None:
     folder = repository / "end"

@@ -1,4 +1,4 @@
-"""`bkctl restore` as a user or a script meets it."""
+"""Test the output and exit codes of `bkctl restore`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def repository(own_chain: Path) -> Path:
         (("--at", "now"), ["full", "incr"], END_TS),
     ],
 )
-def test_what_is_restored_can_be_said_in_several_ways(
+def test_the_backup_can_be_selected_in_several_ways(
     arguments: tuple[object, ...], chain: list[str], end_ts: int, repository: Path, tmp_path: Path
 ) -> None:
     outcome = bkctl(
@@ -50,7 +50,7 @@ def test_what_is_restored_can_be_said_in_several_ways(
     assert (tmp_path / "db" / "CURRENT").exists()
 
 
-def test_people_are_told_the_chain_and_the_time(repository: Path, tmp_path: Path) -> None:
+def test_text_output_shows_the_chain_and_the_time(repository: Path, tmp_path: Path) -> None:
     outcome = bkctl("restore", "--storage", repository, "--to", tmp_path / "db")
     assert outcome.code == 0
     assert "db: restored" in outcome.stdout
@@ -58,7 +58,7 @@ def test_people_are_told_the_chain_and_the_time(repository: Path, tmp_path: Path
     assert f"{END_TS} (2026-01-01T02:00:00.000Z)" in outcome.stdout
 
 
-def test_what_may_lack_writes_is_said_to(repository: Path, tmp_path: Path) -> None:
+def test_possibly_missing_writes_cause_a_warning(repository: Path, tmp_path: Path) -> None:
     path = repository / "full" / "report.json"
     document = json.loads(path.read_text())
     for through, told in (
@@ -101,9 +101,7 @@ def test_damage_is_exit_5_and_listed(repository: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "db").exists()
 
 
-def test_a_damaged_newer_backup_is_not_passed_over_in_silence(
-    repository: Path, tmp_path: Path
-) -> None:
+def test_skipping_a_corrupt_newer_backup_causes_a_warning(repository: Path, tmp_path: Path) -> None:
     (repository / "incr" / "backupmeta").write_bytes(b"\xff")
     outcome = bkctl("restore", "latest", "--storage", repository, "--to", tmp_path / "db")
     assert outcome.code == 0
@@ -141,7 +139,7 @@ def test_a_target_that_is_not_empty_is_exit_2(repository: Path, tmp_path: Path) 
 
 
 @pytest.mark.thorough
-def test_what_is_missing_is_named(repository: Path) -> None:
+def test_a_missing_option_is_named(repository: Path) -> None:
     assert "--to is missing" in bkctl("restore", "--storage", repository).stderr
     assert "--storage is missing" in bkctl("restore", "--to", "x").stderr
 
@@ -197,7 +195,7 @@ def stopped(repository: Path, tmp_path: Path) -> Path:
     return left
 
 
-def test_what_a_killed_restore_left_goes_with_the_next_to_the_same_place(
+def test_the_next_restore_removes_leftovers_of_a_killed_one(
     stopped: Path, repository: Path, tmp_path: Path
 ) -> None:
     there = stopped.parent
@@ -216,7 +214,7 @@ def test_what_a_killed_restore_left_goes_with_the_next_to_the_same_place(
     assert (victim / "file").read_bytes() == b"precious"
 
 
-def test_links_that_are_called_like_what_a_restore_left_lead_nowhere(
+def test_symlinks_named_like_leftovers_are_not_followed(
     stopped: Path, repository: Path, tmp_path: Path
 ) -> None:
     there = tmp_path / "elsewhere"
@@ -249,7 +247,7 @@ main()
 """
 
 
-def test_a_restore_that_runs_keeps_what_it_has(repository: Path, tmp_path: Path) -> None:
+def test_a_running_restore_keeps_its_temporary_files(repository: Path, tmp_path: Path) -> None:
     done = subprocess.run(
         [
             *(sys.executable, "-c", _ANOTHER_BESIDE_IT, "restore"),

@@ -1,4 +1,4 @@
-"""Ends of backups as those hear of them who are asleep: metrics, hooks and JSON lines."""
+"""Test how a backup's result is reported to metrics, hooks and the JSON log."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def night(tmp_path: Path) -> Night:
     return Night(tmp_path)
 
 
-def test_a_success_is_told_to_all(night: Night) -> None:
+def test_success_is_reported_to_metrics_and_hooks(night: Night) -> None:
     done = night.run("--name", "first", "--json")
     assert done.code == 0, done.stderr
     assert night.heard() == ("success", json.loads(done.stdout), "ok 0 first")
@@ -100,7 +100,7 @@ def test_a_success_is_told_to_all(night: Night) -> None:
     assert night.metrics_file.stat().st_mode & 0o777 == 0o644
 
 
-def test_a_failed_night_keeps_the_last_success(night: Night) -> None:
+def test_a_failed_backup_keeps_the_last_success_metric(night: Night) -> None:
     assert night.run("--name", "monday", "--end-ts", 50).code == 0
     last_success = {k: v for k, v in night.samples().items() if "last_success" in k[0]}
     night.store = TikvStore(night.store.path)
@@ -130,7 +130,7 @@ def test_a_failed_night_keeps_the_last_success(night: Night) -> None:
         (["--cf", "write"], "--cf"),
     ],
 )
-def test_bad_options_are_told_too(night: Night, arguments: list[object], words: str) -> None:
+def test_invalid_options_are_reported(night: Night, arguments: list[object], words: str) -> None:
     done = night.run("--name", "b", *arguments)
     which, report, variables = night.heard()
     assert (done.code, which, variables) == (2, "failure", "failed 2 b")
@@ -141,7 +141,7 @@ def test_bad_options_are_told_too(night: Night, arguments: list[object], words: 
     assert night.value("error_counter", error="other") == 1
 
 
-def test_a_missing_option_is_told(night: Night) -> None:
+def test_a_missing_option_is_reported(night: Night) -> None:
     done = bkctl("backup", "--on-failure", night.hook("failure"))
     assert done.code == 2
     assert "--db is missing" in night.heard()[1]["errors"][0]["message"]
@@ -152,7 +152,7 @@ def alone() -> dict[str, str]:
     return outside | {"HOME": NO_HOME, "XDG_CONFIG_HOME": NO_HOME}
 
 
-def test_a_locked_repository_is_told(night: Night) -> None:
+def test_a_locked_repository_is_reported(night: Night) -> None:
     with open_storage(parse_storage(str(night.repository))) as storage:
         storage.write("folder/x", b"")
         with repository_lock(storage, "backup"):
@@ -189,7 +189,7 @@ def waiting(
 @pytest.mark.parametrize(
     ("signum", "code"), some((signal.SIGTERM, 143), soak=((signal.SIGINT, 130),))
 )
-def test_a_signal_is_told_as_a_failure(signum: signal.Signals, code: int, night: Night) -> None:
+def test_a_signal_is_reported_as_a_failure(signum: signal.Signals, code: int, night: Night) -> None:
     # The region map comes when the signal has come.
     with waiting(sys.executable, "-m", "bkctl", night=night) as (running, region_map):
         running.send_signal(signum)
@@ -202,7 +202,7 @@ def test_a_signal_is_told_as_a_failure(signum: signal.Signals, code: int, night:
     assert night.value("last_run_exit_code") == code
 
 
-def test_what_runs_in_the_background_hears_no_ctrl_c(night: Night) -> None:
+def test_a_background_job_ignores_ctrl_c(night: Night) -> None:
     # What a shell does to "bkctl ... &" in a script.
     ignoring = ("sh", "-c", "trap '' INT; exec \"$@\"", "sh", sys.executable, "-m", "bkctl")
     with waiting(*ignoring, night=night) as (running, region_map):
@@ -213,7 +213,7 @@ def test_what_runs_in_the_background_hears_no_ctrl_c(night: Night) -> None:
     assert night.heard()[0] == "success"
 
 
-def test_hooks_come_when_the_repository_is_free(night: Night) -> None:
+def test_hooks_run_after_the_repository_is_unlocked(night: Night) -> None:
     prune = f"{sys.executable} -m bkctl prune --storage {night.repository} --keep-last 1"
     assert night.run("--name", "a", "--end-ts", 50).code == 0
     # What a hook says goes to where the process has its stderr.
@@ -232,7 +232,7 @@ def test_a_hook_that_fails_changes_nothing(night: Night) -> None:
     ]
 
 
-def test_metrics_that_cannot_be_written_are_found_out_before_anything_is_done(night: Night) -> None:
+def test_an_unwritable_metrics_file_fails_before_the_backup(night: Night) -> None:
     path = night.base / "missing" / "bkctl.prom"
     done = night.run("--name", "b", "--metrics-file", path)
     assert done.code == 2
@@ -244,7 +244,7 @@ def test_metrics_that_cannot_be_written_are_found_out_before_anything_is_done(ni
     assert report["errors"][0]["message"] == line
 
 
-def test_metrics_that_fail_at_the_end_leave_the_backup_published(night: Night) -> None:
+def test_a_late_metrics_failure_leaves_the_backup_finalized(night: Night) -> None:
     folder = night.base / "textfile"
     folder.mkdir()
     # Its region map comes when the metrics' place has been looked at.
@@ -263,7 +263,7 @@ def test_metrics_that_fail_at_the_end_leave_the_backup_published(night: Night) -
     assert night.heard()[0] == "success"
 
 
-def test_a_damaged_file_of_metrics_is_mended(night: Night) -> None:
+def test_a_corrupt_metrics_file_is_replaced(night: Night) -> None:
     night.metrics_file.write_text("bkctl_backup_last_success_end_ts {\n")
     done = night.run("--name", "b")
     assert done.code == 0
@@ -271,7 +271,7 @@ def test_a_damaged_file_of_metrics_is_mended(night: Night) -> None:
     assert night.value("last_run_status") == 1
 
 
-def test_a_log_for_machines_has_a_run_line_by_line(night: Night) -> None:
+def test_the_json_log_has_one_line_per_event(night: Night) -> None:
     night.metrics_file.write_text("{")
     done = night.run("--name", "b", "--log-format", "json", "--json", "--on-success", "exit 1")
     events = night.events(done.stderr)
@@ -289,7 +289,7 @@ def test_a_log_for_machines_has_a_run_line_by_line(night: Night) -> None:
     assert {event["region_id"] for event in events[2:4]} == {1, 2}
 
 
-def test_a_failing_run_is_json_to_its_end(night: Night) -> None:
+def test_a_failing_backup_logs_only_json(night: Night) -> None:
     night.store.must_prewrite_put(b"a", b"new", b"a", 60)
     done = night.run("--name", "b", "--progress", "none", env={"BKCTL_LOG_FORMAT": "json"})
     events = night.events(done.stderr)
@@ -301,7 +301,7 @@ def test_a_failing_run_is_json_to_its_end(night: Night) -> None:
     assert (events[4]["kind"], events[4]["region_id"]) == ("key_is_locked", 1)
 
 
-def test_regions_left_out_are_told_with_the_reason(night: Night) -> None:
+def test_skipped_regions_are_logged_with_the_reason(night: Night) -> None:
     here, there = Peer(1, 1), Peer(2, 2)
     regions = [
         Region(1, b"", encode(b"m"), RegionEpoch(1, 1), (here,), here),
@@ -338,7 +338,7 @@ def test_regions_left_out_are_told_with_the_reason(night: Night) -> None:
         ["restore", "--storage", "/nonexistent/x", "--to", "y", "--jobs", "0"],
     ],
 )
-def test_what_ends_a_command_is_one_json_line(arguments: list[str]) -> None:
+def test_a_fatal_error_is_one_json_line(arguments: list[str]) -> None:
     done = bkctl(*arguments, "--log-format", "json")
     (line,) = done.stderr.splitlines()
     event = json.loads(line)
@@ -348,7 +348,7 @@ def test_what_ends_a_command_is_one_json_line(arguments: list[str]) -> None:
     assert done.stdout == ""
 
 
-def test_the_log_format_may_stand_in_the_file(
+def test_log_format_can_be_set_in_the_configuration_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

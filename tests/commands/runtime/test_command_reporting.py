@@ -1,4 +1,4 @@
-"""Metrics, hooks and logs of commands that take no backup."""
+"""Test the metrics, hooks and logs of commands other than backup."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def place(tmp_path: Path, chain: Path, monkeypatch: pytest.MonkeyPatch) -> Place
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_success_is_told_to_all(command: str, place: Place) -> None:
+def test_success_is_reported_to_metrics_and_hooks(command: str, place: Place) -> None:
     done = place.run(command, *COMMANDS[command], "--json", "--log-format", "json")
     assert done.code == 0, done.stderr
     which, report, variables = place.heard()
@@ -98,7 +98,7 @@ def test_a_success_is_told_to_all(command: str, place: Place) -> None:
     assert last["size"] == report["size"]
 
 
-def test_damage_is_told_and_the_file_keeps_what_others_said(place: Place) -> None:
+def test_corruption_is_reported_and_other_metrics_are_kept(place: Place) -> None:
     assert place.run("prune", "--keep-last", 5).code == 0
     assert place.run("verify").code == 0
     last_success = place.value("verify_last_success_timestamp_seconds")
@@ -117,7 +117,7 @@ def test_damage_is_told_and_the_file_keeps_what_others_said(place: Place) -> Non
     assert text.count("# TYPE bkctl_prune_last_run_status gauge\n") == 1
 
 
-def test_what_was_not_even_begun_is_told(place: Place) -> None:
+def test_a_failure_before_the_start_is_reported(place: Place) -> None:
     done = place.run("verify", "nowhere")
     assert done.code == 2
     which, report, variables = place.heard()
@@ -125,13 +125,13 @@ def test_what_was_not_even_begun_is_told(place: Place) -> None:
     assert report["errors"][0]["message"] in done.stderr
 
 
-def test_nobody_hears_of_a_dry_run(place: Place) -> None:
+def test_a_dry_run_triggers_no_hooks_or_metrics(place: Place) -> None:
     assert place.run("copy", "--dry-run").code == 0
     assert not [*place.path.glob("heard.*"), *place.path.glob("*.prom")]
 
 
 @pytest.mark.thorough
-def test_a_hook_in_a_file_does_not_start_itself(place: Place) -> None:
+def test_a_configured_hook_does_not_run_recursively(place: Place) -> None:
     (place.path / "bkctl.toml").write_text(
         f'storage = "{place.repository}"\nkeep-last = 5\n'
         f'[prune]\non-success = "echo once >>heard; {sys.executable} -m bkctl prune >>pruned"\n'

@@ -1,4 +1,4 @@
-"""Runs that lack memory, space or open files: one line that names it, and never 'damaged'."""
+"""Test that running out of memory, disk space or open files is named, and not called corruption."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`--jobs`: bounded by the cores and by the work there is, and said where it is lowered."""
+"""Test that `--jobs` is limited by the cores and the number of tasks, with a notice."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def backup(store: SampleStore, repository: Path, *options: object) -> Outcome:
     )
 
 
-def test_more_than_four_a_core_are_not_started(
+def test_jobs_are_limited_to_four_per_core(
     sample_store: SampleStore, tmp_path: Path, started: list[int]
 ) -> None:
     repository = tmp_path / "repo"
@@ -70,13 +70,14 @@ def test_more_than_four_a_core_are_not_started(
         )
 
 
-def test_more_than_the_work_has_parts_is_said(sample_store: SampleStore, tmp_path: Path) -> None:
+def test_more_jobs_than_tasks_causes_a_notice(sample_store: SampleStore, tmp_path: Path) -> None:
     outcome = backup(sample_store, tmp_path / "repo", "--jobs", 4, "--region-map", "none")
-    assert "--jobs 4 is lowered to 1: the plan has only 1 task\n" in outcome.stderr
+    notice = "--jobs 4 is lowered to 1: the plan has only 1 task, so more workers would be idle\n"
+    assert notice in outcome.stderr
 
 
 @pytest.mark.parametrize("options", [(), ("--jobs", 1), ("--jobs", 4)])
-def test_what_makes_sense_is_taken_without_a_word(
+def test_a_reasonable_job_count_causes_no_notice(
     sample_store: SampleStore, tmp_path: Path, options: tuple[object, ...]
 ) -> None:
     outcome = backup(sample_store, tmp_path / "repo", *options)

@@ -1,4 +1,4 @@
-"""Hooks by themselves: what they are given, and what they cannot do."""
+"""Test the input that hooks receive, and how their failures and timeouts are handled."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_hook_that_hangs_is_ended_with_all_it_started(
 
 
 @pytest.mark.parametrize("signal_name", ["INT", "TERM"])
-def test_a_signal_ends_the_hook_and_no_more(
+def test_a_signal_terminates_only_the_hook(
     signal_name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     run_hook(
@@ -111,7 +111,7 @@ def test_a_signal_ends_the_hook_and_no_more(
     )
 
 
-def test_what_a_hook_leaves_running_on_purpose_stays(tmp_path: Path) -> None:
+def test_background_processes_of_a_hook_keep_running(tmp_path: Path) -> None:
     run_hook("--on-success", f"sleep 100 & echo $! >{tmp_path}/pid", a_report(), 0)
     pid = int((tmp_path / "pid").read_text())
     os.kill(pid, 9)

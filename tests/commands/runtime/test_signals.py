@@ -1,4 +1,4 @@
-"""Signals at exactly the moments that matter: around the step by which an outcome is there."""
+"""Test signals that arrive just before, during and after a command's final step."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def prepare_prune(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("command", ["backup", "merge", "restore", "prune"])
-def test_no_signal_after_the_outcome_changes_it(command: str, runs: Runs) -> None:
+def test_a_late_signal_does_not_change_the_outcome(command: str, runs: Runs) -> None:
     prepare: Callable[[], None] = lambda: prepare_prune(runs) if command == "prune" else None  # noqa: E731
 
     def signalled(nth: int) -> int:
@@ -206,7 +206,9 @@ def test_signals_within_the_last_step_wait_for_its_end(
 
 
 @pytest.mark.parametrize("signum", SIGNALS)
-def test_signals_count_where_the_last_step_failed(signum: signal.Signals, runs: Runs) -> None:
+def test_deferred_signals_are_handled_if_the_last_step_fails(
+    signum: signal.Signals, runs: Runs
+) -> None:
     arguments, outcome = runs.arguments("backup", "b")
     done = runs.run(_SIGNALLED_IN_STEP, arguments, WHEN="failing", SIGNUM=int(signum))
     assert done.returncode == CODES[signum], done.stderr
@@ -218,7 +220,7 @@ def test_signals_count_where_the_last_step_failed(signum: signal.Signals, runs: 
 @pytest.mark.parametrize(
     ("arguments", "code"), [(["tso"], 0), (["tso", "nonsense"], 2), (["backup"], 0)]
 )
-def test_the_exit_code_stands_to_the_very_end(
+def test_signals_during_shutdown_do_not_change_the_exit_code(
     arguments: list[str], code: int, signum: signal.Signals, runs: Runs
 ) -> None:
     if arguments == ["backup"]:
@@ -243,7 +245,7 @@ main()
 """
 
 
-def test_a_hang_up_of_all_processes_ends_in_good_order(runs: Runs) -> None:
+def test_sighup_to_all_processes_stops_cleanly(runs: Runs) -> None:
     arguments, outcome = runs.arguments("backup", "b")
     done = runs.run(_HUNG_UP, [*arguments, "--progress", "none", "--batch-size", "1"])
     assert done.returncode == 129, done.stderr
@@ -254,7 +256,7 @@ def test_a_hang_up_of_all_processes_ends_in_good_order(runs: Runs) -> None:
     assert outcome.exists()
 
 
-def test_a_hang_up_that_is_to_be_ignored_is(runs: Runs) -> None:
+def test_an_ignored_sighup_stays_ignored(runs: Runs) -> None:
     ignoring = "import signal\nsignal.signal(signal.SIGHUP, signal.SIG_IGN)\n"
     arguments, outcome = runs.arguments("backup", "b")
     done = runs.run(ignoring + _HUNG_UP, [*arguments, "--progress", "none"])
@@ -263,7 +265,7 @@ def test_a_hang_up_that_is_to_be_ignored_is(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("command", ["ranges", "backup"])
-def test_a_terminal_that_goes_away_is_a_hang_up(command: str, runs: Runs) -> None:
+def test_closing_the_terminal_acts_as_sighup(command: str, runs: Runs) -> None:
     arguments, outcome = runs.arguments("backup", "b")
     if command == "ranges":
         kept = [arg for arg in arguments if arg not in ("--storage", str(runs.repository))]

@@ -1,4 +1,4 @@
-"""A worker that hangs: one signal ends the run all the same, and nothing is left of it."""
+"""Test that one signal stops a command whose worker hangs, and leaves nothing behind."""
 
 from __future__ import annotations
 

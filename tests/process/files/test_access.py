@@ -1,4 +1,4 @@
-"""The umask is a run's own, and the user's again behind it."""
+"""Test that bkctl sets its own umask, and restores the previous one afterwards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def umask() -> int:
     return now
 
 
-def test_a_run_within_another_leaves_its_umask_as_it_was() -> None:
+def test_a_nested_block_restores_the_outer_umask() -> None:
     before = umask()
     with private_files():
         let_group_read()

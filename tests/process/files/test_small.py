@@ -1,4 +1,4 @@
-"""Files that are something else are refused at once, unread."""
+"""Test that special and oversized files are refused immediately, without being read."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ UNFIT: dict[str, tuple[Callable[[Path], None], str]] = {
 
 
 @pytest.mark.parametrize("kind", UNFIT)
-def test_what_is_no_small_file_is_refused(kind: str, tmp_path: Path) -> None:
+def test_special_and_oversized_files_are_refused(kind: str, tmp_path: Path) -> None:
     make, why = UNFIT[kind]
     make(tmp_path / "x")
     before = os.listdir("/proc/self/fd")
@@ -49,16 +49,14 @@ def test_what_is_no_small_file_is_refused(kind: str, tmp_path: Path) -> None:
     assert os.listdir("/proc/self/fd") == before
 
 
-def test_a_socket_is_an_error_of_the_system(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_socket_raises_os_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     bound_socket(tmp_path / "x")
     with pytest.raises(OSError, match="No such device"):
         read_small(tmp_path / "x", LIMIT)
 
 
-def test_small_files_links_to_them_and_nothing_are_read(tmp_path: Path) -> None:
+def test_small_files_symlinks_and_dev_null_are_read(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(bytes(LIMIT))
     (tmp_path / "link").symlink_to(tmp_path / "x")
     assert read_small(tmp_path / "link", LIMIT) == bytes(LIMIT)
@@ -69,7 +67,7 @@ def test_small_files_links_to_them_and_nothing_are_read(tmp_path: Path) -> None:
         read_small(tmp_path / "missing", LIMIT)
 
 
-def test_a_pipe_without_a_name_is_read_if_asked_for(tmp_path: Path) -> None:
+def test_an_anonymous_pipe_is_read_if_allowed(tmp_path: Path) -> None:
     for size, says in ((LIMIT, None), (LIMIT + 1, "has too many bytes")):
         reader, writer = os.pipe()
         filler = threading.Thread(target=fill, args=(writer, size))

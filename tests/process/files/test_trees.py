@@ -1,4 +1,4 @@
-"""What is removed with a tree, and that nothing else is."""
+"""Test that removing a directory tree removes nothing outside it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def tree(path: Path, victim: Path) -> Path:
     return path
 
 
-def test_all_of_a_tree_goes_and_links_are_not_followed(tmp_path: Path, victim: Path) -> None:
+def test_a_tree_is_removed_without_following_symlinks(tmp_path: Path, victim: Path) -> None:
     remove_folder(tree(tmp_path / "tree", victim))
     assert not (tmp_path / "tree").exists()
     assert_whole(victim)
@@ -74,7 +74,7 @@ def test_a_folder_that_becomes_a_link_is_not_entered(
     assert_whole(victim)
 
 
-def test_what_cannot_be_removed_does_not_keep_the_rest(
+def test_removal_continues_after_a_failure(
     tmp_path: Path, victim: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tree(tmp_path / "tree", victim)
@@ -91,7 +91,7 @@ def test_what_cannot_be_removed_does_not_keep_the_rest(
     assert [str(path.relative_to(folder)) for path in folder.rglob("*")] == ["a", "a/pipe"]
 
 
-def test_a_tree_of_any_depth_goes(tmp_path: Path) -> None:
+def test_a_tree_of_any_depth_is_removed(tmp_path: Path) -> None:
     handle = os.open(tmp_path, os.O_RDONLY)
     for _ in range(400):
         os.mkdir("d", dir_fd=handle)
@@ -106,7 +106,7 @@ def test_a_tree_of_any_depth_goes(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_what_is_kept_stays(tmp_path: Path) -> None:
+def test_the_kept_entry_is_not_removed(tmp_path: Path) -> None:
     for name in ("kept", "other"):
         (tmp_path / name).write_bytes(b"")
     with opened_folder(tmp_path) as folder:
