@@ -53,10 +53,14 @@ def run_plan(
     context: RunContext,
     specify: Callable[[BackupTask], BackupTask] = lambda task: task,
 ) -> RunResult:
-    """Back up the ranges that earlier runs did not finish, and return their files and failures.
+    """Back up the planned key ranges that remain, and return the files written and the failures.
 
-    `specify` can modify the task before it is sent to the workers. The workers are dismissed
-    afterwards.
+    The worker processes are told to exit afterwards.
+
+    - `read`: the key ranges to back up, and the store snapshots to read them from.
+    - `claimed`: the backup directory, with the checkpoints of ranges that an interrupted
+      attempt already finished. Those ranges are skipped.
+    - `specify`: a hook that can modify the workers' settings before they are sent.
     """
     request, scope = job.request, job.scope
     job.stores.rest()
@@ -81,8 +85,10 @@ def run_plan(
 def _retry_locked_ranges(
     result: RunResult, job: Job, again: Again, context: RunContext
 ) -> RunResult:
-    """Retry locked ranges as `--resolve-locks` and `--wait-locks` allow; return
-    the merged result.
+    """Retry the key ranges that failed on transaction locks, and return `result` updated.
+
+    `--resolve-locks` asks the cluster to resolve the locks first, and `--wait-locks` waits for
+    their transactions to end. `again` backs up key ranges from a new store snapshot.
     """
     request, ident = job.request, job.stores.ident
     if job.is_part:
@@ -163,10 +169,10 @@ def _prepare_lock_resolution(
     context: RunContext,
     lost: Sequence[Span] = (),
 ) -> BackupTask:
-    """Return the workers' task with what they need to resolve transaction locks, if that is
-    enabled.
+    """Prepare the workers to resolve transaction locks, and return their updated settings (`task`).
 
-    For an offline cluster, the task gets a map from keys to the stores that hold them.
+    Nothing changes if lock resolution is disabled. For an offline cluster, the settings get a map
+    from keys to the stores that hold them, to find each transaction's primary key.
 
     The key ranges `lost` to corruption are left out of that map. If a transaction's primary key is
     in one of them, a missing commit record proves nothing about its outcome.
@@ -287,7 +293,11 @@ class _RangeRetry(Struct, frozen=True):
 
 
 def _failure(brange: BackupRange, refused: Iterable[RangeFailure]) -> RangeFailure:
-    """Return the failure that explains why the new plan no longer includes `brange`."""
+    """Return the error for a key range that cannot be retried from a new store snapshot.
+
+    If the new backup plan rejected overlapping keys (`refused`), that reason is used. Otherwise the
+    error says that the Region has changed.
+    """
     start, end = span_of(brange)
     for why in refused:
         refused_start, refused_end = span_of(why.backup_range)
@@ -323,7 +333,11 @@ def pieces_of(brange: BackupRange, ranges: Sequence[BackupRange]) -> list[Backup
 def _balance_ranges(
     ranges: Iterable[BackupRange], read: ReadPlan, job: Job, context: RunContext
 ) -> list[BackupRange]:
-    """Return the ranges grouped by store, with large ones split and small adjacent ones joined."""
+    """Resize the key ranges so that the workers get similar amounts of data.
+
+    Large ranges are split, and small adjacent ones are joined. The new ranges are returned grouped
+    by store.
+    """
     found: list[BackupRange] = []
     request = job.request
     for view, own in enumerate(by_view(ranges, len(read.reads))):

@@ -166,7 +166,7 @@ def _describe_refused_ranges(read: ReadPlan) -> str:
 
 
 def _limit_scope_to_tables(job: Job, found: CheckedPlan, context: RunContext) -> Scope:
-    """Return the job's scope, limited to the keys of the tables that `--filter` selects."""
+    """Return the backup's time and key range, narrowed to the tables that `--filter` selects."""
     request = job.request
     assert request.tables is not None
     with open_store_schemas(
@@ -284,9 +284,11 @@ def find_start(
     storage: Storage,
     notify: Callable[[str], None] = lambda message: None,
 ) -> Base:
-    """Return the base backup, which determines the start timestamp.
+    """Find the earlier backup that a new backup continues from, and so its start timestamp.
 
-    `notify` receives a warning if `--start-ts` matches no existing backup.
+    The result has an empty name if there is no such base backup. `subject` identifies the cluster,
+    store and keys being backed up. `notify` receives a warning if `--start-ts` matches no existing
+    backup.
     """
     if not request.incremental:
         return _base_of_window(request, scope.start_ts, subject, storage, notify)
@@ -379,8 +381,9 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
     was_reverted = was_any_store_reverted(backup_dir.read_claim(), job.stores)
     if was_reverted:
         notify(
-            f"{job.stores.path} was replaced with an older copy after backup {job.name} started, "
-            "so the entire store is read again"
+            f"the store {job.stores.path} was replaced with an older copy after backup {job.name} "
+            "started, so the interrupted backup's progress is discarded and the entire store is "
+            "read again"
         )
     finished = keep_finished(
         job.storage,
@@ -394,9 +397,10 @@ def _claim(job: Job, read: ReadPlan, notify: Callable[[str], None]) -> tuple[Rea
 
 
 def summarize_run(job: Job, read: ReadPlan, claimed: Claimed, result: RunResult) -> Report:
-    """Return the report for this run and the earlier runs that it resumed.
+    """Build a backup's report, including the work done before the backup was resumed.
 
-    The checkpointed ranges of the earlier runs are added to `result` in place.
+    `result` holds the files and failures of this attempt. The key ranges that earlier attempts
+    checkpointed (`claimed.finished`) are added to `result` in place.
     """
     ranges, done = read.plan.ranges, claimed.spans(job.scope.has_plain_keys)
     for record in claimed.finished:

@@ -34,16 +34,18 @@ _LOOK_SECONDS = 2.0
 
 
 class Numbered(Struct, frozen=True):
-    """A backup job for a worker process, with the number of the request that submitted it."""
+    """A batch of key ranges to back up, tagged with a request number to match replies to it."""
 
     number: int
     job: RangeJob
 
 
 def run_numbered(job: Numbered, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Back up the key ranges of a job, and emit each progress event with the job's request number.
+    """Back up a batch of key ranges in a worker process, and report progress through `emit`.
 
-    The number is needed because upload events can arrive after the worker has started another job.
+    Each event is tagged with the number of the request that submitted the batch, because upload
+    events can arrive after the worker has started another batch. Return a handle with which to wait
+    for the remaining uploads.
     """
     return run_range_job(job.job, lambda event: emit((job.number, event)), cancelled)
 
@@ -123,7 +125,10 @@ class Agent:
             return Refused("BkctlError", describe_failure(e))
 
     def _forward_event(self, pool_event: PoolEvent) -> None:
-        """Send a worker pool event to the Dask worker, with the number of its job."""
+        """Relay a progress event from a local backup process to the Dask worker.
+
+        The event is tagged with the number of the request that it belongs to.
+        """
         if isinstance(pool_event, Emitted):
             number, event = pool_event.event
             pool_event = replace(pool_event, event=event)
@@ -133,7 +138,11 @@ class Agent:
 
 
 def main() -> None:
-    """Run the agent; the command-line arguments are the socket descriptor and the worker count."""
+    """Run the subprocess that reads a TiKV store for a Dask worker, until that worker disconnects.
+
+    The command-line arguments are the file descriptor of the socket to the Dask worker, and the
+    number of backup processes to start.
+    """
     for ignored in (signal.SIGINT, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))

@@ -127,16 +127,21 @@ class AgentProcess:
 
 
 class Lease:
-    """An object that keeps an agent subprocess running for as long as Dask holds a reference to it.
+    """A handle that keeps a store-reading subprocess (the agent) alive while Dask references it.
 
-    It cannot be moved to another Dask worker. `agent` is None if the agent could not be started.
+    This ties the subprocess to the backup: when the backup's client disconnects, Dask drops the
+    handle and the subprocess exits. The handle cannot be moved to another Dask worker. `agent` is
+    None if the subprocess could not be started.
     """
 
     def __init__(self, agent: AgentProcess | None) -> None:
         self.agent = agent
 
     def __reduce__(self) -> Any:
-        raise TypeError("an agent's lease cannot be moved to another Dask worker")
+        raise TypeError(
+            "internal error: Dask tried to move the handle of a bkctl subprocess (the "
+            "agent's lease) between machines, but it cannot be moved to another Dask worker"
+        )
 
     def __del__(self) -> None:
         if self.agent is not None:
@@ -150,9 +155,11 @@ def about(dask_worker: Any) -> About:
 
 
 def open_agent(worker_id: str, processes: int) -> Lease:
-    """Start an agent subprocess on this Dask worker, and return the Lease that keeps it running.
+    """Start the subprocess that reads a TiKV store on this Dask worker's machine.
 
-    This runs as a Dask task. No agent is started if the worker has restarted and so has a new ID.
+    This runs as a Dask task, and returns a handle that keeps the subprocess alive. `processes` is
+    the number of backup processes that it starts. Nothing is started if the Dask worker has
+    restarted, so that its ID is no longer `worker_id`.
     """
     from distributed import get_worker
 
@@ -163,9 +170,10 @@ def open_agent(worker_id: str, processes: int) -> Lease:
 
 
 def ask(lease: Lease, question: Parcel) -> Parcel:
-    """Send a query about a store to its remote agent, and return the reply.
+    """Send a query to the subprocess that reads a TiKV store, and return the pickled reply.
 
-    This runs as a Dask task. An error is returned as a `Refused` reply instead of being raised.
+    This runs as a Dask task. `lease` is the handle of the subprocess. An error is returned as a
+    `Refused` reply instead of being raised.
     """
     if lease.agent is None:
         return Parcel(Refused("WorkerDiedError", _GONE))
@@ -174,10 +182,11 @@ def ask(lease: Lease, question: Parcel) -> Parcel:
 
 
 def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
-    """Run a backup job on a remote agent, and publish its progress events under the Dask `topic`.
+    """Have the store-reading subprocess back up a batch of key ranges, and relay its progress.
 
-    This runs as a Dask task, and all events are published before it ends. The last event is JobDone
-    or JobLost.
+    This runs as a Dask task. `lease` is the handle of the subprocess. Progress events are published
+    under the Dask `topic`, tagged with `token` to identify the batch, and all are published before
+    the task ends. The last event is JobDone or JobLost.
     """
     from distributed import get_worker
 
@@ -201,7 +210,11 @@ def run_job(lease: Lease, topic: str, token: int, job: Parcel) -> None:
 
 
 def cancel(lease_key: str, dask_worker: Any) -> None:
-    """Ask an agent to stop its running jobs; called through `Client.run`."""
+    """Ask a store-reading subprocess on this Dask worker to stop its backup jobs.
+
+    `lease_key` is the key of the Dask task that started the subprocess. This is called through
+    Dask's `Client.run`.
+    """
     for agent in _agents_of([lease_key], dask_worker):
         agent.cancel()
 

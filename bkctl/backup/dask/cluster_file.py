@@ -42,13 +42,18 @@ _PATHS = {
 
 
 class Place(Struct, frozen=True):
-    """A store's paths on the Dask workers whose name or host matches the pattern `worker`."""
+    """An entry of the `--cluster` file: where a TiKV store's directories are on certain machines.
+
+    The entry applies to the Dask workers whose name or host matches the glob pattern `worker`.
+    """
 
     worker: str
     paths: Mapping[str, Path]
 
     def fits(self, *names: str) -> bool:
-        """Return whether any of a Dask worker's names matches the pattern."""
+        """Return whether this `--cluster` file entry applies to a Dask worker with any of these
+        names.
+        """
         return any(fnmatchcase(name, self.worker) for name in names)
 
 
@@ -95,12 +100,16 @@ def read_cluster(path: Path) -> tuple[ClusterStore, ...]:
             for number, entry in enumerate(value, 1):
                 where = f"{path}: store {number}"
                 if not isinstance(entry, dict):
-                    raise UsageError(f"{where} is not a TOML table; write it as [[store]]")
+                    raise UsageError(
+                        f"{where} is not a TOML table; in the --cluster file, write each "
+                        "store entry as a [[store]] section"
+                    )
                 fields = {name: each for name, each in entry.items() if name != "id"}
                 places.setdefault(_id(entry.get("id"), where), []).append(_place(fields, where))
         else:
             raise UsageError(
-                f"{path}: unknown or invalid section {key!a}; use [stores] or [[store]]"
+                f"{path}: unknown or invalid section {key!a} in the --cluster file; use [stores] "
+                "or [[store]]"
             )
     if not places:
         raise UsageError(
@@ -140,19 +149,31 @@ def _id(value: object, where: str) -> int:
 
 def _place(fields: object, where: str) -> Place:
     if not isinstance(fields, dict):
-        raise UsageError(f"{where} must be a path, or a TOML table with the key 'path'")
+        raise UsageError(
+            f"{where} must be a path, or a TOML table with the key 'path'; correct this entry "
+            "of the --cluster file"
+        )
     paths: dict[str, Path] = {}
     worker = "*"
     for name, value in fields.items():
         if name not in (*_PATHS, "worker"):
             known = ", ".join((*_PATHS, "worker"))
-            raise UsageError(f"{where}: unknown key {name!a}; valid keys are {known}")
+            raise UsageError(
+                f"{where}: unknown key {name!a}; valid keys are {known}. Correct this entry "
+                "of the --cluster file"
+            )
         if not isinstance(value, str) or not value.isprintable() or not value:
-            raise UsageError(f"{where}: {name} must be a non-empty string of printable characters")
+            raise UsageError(
+                f"{where}: {name} must be a non-empty string of printable characters; correct "
+                "this setting in the --cluster file"
+            )
         if name == "worker":
             worker = value
         elif not value.startswith("/"):
-            raise UsageError(f"{where}: {name} {value!a} must be an absolute path")
+            raise UsageError(
+                f"{where}: {name} {value!a} must be an absolute path; correct this setting in "
+                "the --cluster file"
+            )
         else:
             paths[_PATHS[name]] = Path(value)
     if "path" not in paths:

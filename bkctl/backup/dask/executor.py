@@ -43,7 +43,7 @@ _STEP_SECONDS = 0.5
 
 
 class _Sent(Struct, eq=False):
-    """A job that was sent to an agent and has not finished."""
+    """An unfinished batch of key ranges, with the remote process and Dask future that run it."""
 
     job: RangeJob
     agent: RemoteAgent
@@ -99,7 +99,10 @@ class DaskExecutor:
         return sum(sent.agent is agent for sent in self._sent.values())
 
     def staff(self, parts: int) -> int:
-        """Start additional agents in the background, and return the number of concurrent jobs."""
+        """Start store-reading processes on further Dask workers, in the background.
+
+        Return how many backup jobs can run at once, at most `parts`, the number of key ranges.
+        """
         for own in self._readers:
             if not own.first.is_live:
                 self._recruit(own)
@@ -112,7 +115,9 @@ class DaskExecutor:
         self._dispatch(own)
 
     def cancel(self) -> None:
-        """Ask all agents to stop; jobs that do not stop in time are abandoned."""
+        """Ask all remote processes to stop backing up; jobs that do not stop in
+        time are abandoned.
+        """
         self._stopped_at = time.monotonic()
         for own in self._readers:
             own.waiting.clear()
@@ -139,7 +144,7 @@ class DaskExecutor:
                 return events
 
     def dismiss(self) -> None:
-        """Do nothing, because agents exit when their stores are closed."""
+        """Do nothing: the remote backup processes exit when their stores are closed."""
 
     def find_changes(
         self, source: OpenStore, ranges: Sequence[BackupRange], start_ts: int, end_ts: int
@@ -226,9 +231,11 @@ class DaskExecutor:
         future.add_done_callback(lambda _: self._inbox.put((token, [])))
 
     def _take(self, token: int, job_events: list[PoolEvent], events: list[PoolEvent]) -> None:
-        """Append a backup job's progress events to `events`.
+        """Process the progress events that a remote machine sent for one backup job.
 
-        An empty `job_events` means that the job's Dask task has ended.
+        `token` identifies the job. The received `job_events` are appended to the output list
+        `events`. An empty `job_events` means that the job's Dask task has ended; if the job had not
+        finished, it is reported as lost.
         """
         sent = self._sent.get(token)
         if sent is None:
@@ -302,7 +309,9 @@ class DaskExecutor:
         events.append(JobLost(sent.agent.first_worker, sent.job, why, Again.ALL))
 
     def _recruit(self, own: Readers) -> None:
-        """Start an agent on each Dask worker that has the store and has not been tried yet."""
+        """Start a reader process for one store on each untried Dask worker that can access the
+        store.
+        """
         for worker in self._scheduler.workers:
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
@@ -311,10 +320,10 @@ class DaskExecutor:
                 )
 
     def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
-        """Start an additional agent that reads the same state of a store as the store's first
-        agent.
+        """Start a further process that reads a store on `worker`, and return its handle.
 
-        This runs in a background thread.
+        Its snapshot must have the same data as the snapshot from which the backup was planned. This
+        runs in a background thread.
         """
 
         def is_over() -> bool:

@@ -39,8 +39,9 @@ class Parcel:
 
 
 class Question(Struct, frozen=True):
-    """A request to a remote agent: call one `WorkerStore` method with `args`, and return its
-    result.
+    """A remote procedure call to the process that holds a TiKV store open on another machine.
+
+    That process calls `method` on its `WorkerStore` with `args`, and replies with the result.
     """
 
     method: Callable[..., Any]
@@ -48,7 +49,11 @@ class Question(Struct, frozen=True):
 
 
 class Refused(Struct, frozen=True):
-    """An error reply: the name of the error class in `bkctl.errors`, and the message."""
+    """An exception in a form that can be sent back from another machine.
+
+    - `error`: the name of the exception's class in `bkctl.errors`.
+    - `text`: the exception's message.
+    """
 
     error: str
     text: str

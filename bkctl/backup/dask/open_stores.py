@@ -27,16 +27,17 @@ _T = TypeVar("_T")
 
 
 class Readers(Struct, eq=False):
-    """The remote agents that read one TiKV store during a distributed backup.
+    """The state of the remote processes (agents) that read one TiKV store in a Dask backup.
 
-    `first` is the store as its first agent opened it, and the backup plan is based on it. `chosen`
-    are the Regions to read from this store. `waiting` are the jobs for which no agent is free.
-
-    `joining` maps Dask worker addresses to agents that are still starting. They give up once
-    `is_over` is set. `tried` are the addresses that need not be tried again.
-
-    `without_agent_since` is the time at which the last agent was lost. `trouble` is the reason why
-    no replacement could be started.
+    - `first`: the store as its first agent opened it. The backup plan is based on this
+      snapshot.
+    - `chosen`: the Regions to read from this store.
+    - `waiting`: the backup jobs for which no agent is free.
+    - `joining`: the agents that are still starting, by Dask worker address.
+    - `is_over`: set to make the starting agents give up.
+    - `tried`: the addresses of Dask workers on which no further agent should be started.
+    - `without_agent_since`: the monotonic time at which the last agent was lost.
+    - `trouble`: the reason why no replacement agent could be started.
     """
 
     store: ClusterStore
@@ -54,7 +55,7 @@ class Readers(Struct, eq=False):
 
 
 class RemoteStores(Stores):
-    """Stores on other machines, together with the agents that read each of them."""
+    """TiKV stores that are open on other machines, with the remote processes that read them."""
 
     def __init__(
         self,
@@ -68,7 +69,9 @@ class RemoteStores(Stores):
         self._scheduler, self.readers = scheduler, readers
 
     def close(self) -> None:
-        """Stop all agents, including those that are still starting."""
+        """Stop all remote processes that read the stores, including those that
+        are still starting.
+        """
         agents: list[RemoteAgent] = []
         for own in self.readers:
             own.is_over = True
@@ -197,7 +200,10 @@ def open_source(
         if follows is not None:
             source.follow(follows.first)
             if why := difference(source, follows.first, follows.chosen):
-                raise UsageError(f"store {store.id} on {agent.host}: {why}")
+                raise UsageError(
+                    f"store {store.id} on {agent.host}: {why}, so this Dask worker cannot "
+                    "take part in the backup"
+                )
     except BaseException:
         close_agents(scheduler, [agent])
         raise

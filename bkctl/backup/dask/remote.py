@@ -32,10 +32,10 @@ Pairs = list[tuple[bytes, bytes]]
 
 
 class RemoteAgent:
-    """The coordinator's handle on an agent, the process that reads a store on another machine.
+    """A handle on an agent: the bkctl process that reads a TiKV store on another machine.
 
-    `writer` is a number that makes the names of this agent's backup files unique. `first_worker` is
-    the index of its first worker process among the processes of all agents.
+    - `writer`: a number that makes the names of this agent's backup files unique.
+    - `first_worker`: the index of its first worker process among the processes of all agents.
     """
 
     def __init__(
@@ -62,9 +62,10 @@ class RemoteAgent:
     def ask(
         self, method: Callable[Concatenate[WorkerStore, _P], _T], *args: _P.args, **_: _P.kwargs
     ) -> _T:
-        """Call a WorkerStore method on the agent, and return its result or raise its error.
+        """Call a method of the store that is open on the other machine, and return its result.
 
-        Raise WorkerLostError if the Dask worker is lost.
+        An error of the remote call is raised here. Raise WorkerLostError if the Dask worker is
+        lost.
         """
         address, question = self.worker.address, Parcel(Question(method, args))
         future = self._scheduler.submit(address, None, bridge.ask, self._lease, question)
@@ -75,7 +76,11 @@ class RemoteAgent:
         return found
 
     def run(self, job: RangeJob, topic: str, token: int) -> Any:
-        """Submit a job and return its Dask future; events go to `topic` (see `bridge.run_job`)."""
+        """Send a batch of key ranges to the remote machine to back up, and return its Dask future.
+
+        Progress events are published under the Dask `topic`, tagged with `token` to identify the
+        batch.
+        """
         return self._scheduler.submit(
             self.worker.address, self.store, bridge.run_job, self._lease, topic, token, Parcel(job)
         )
@@ -92,9 +97,9 @@ class RemoteAgent:
 
 
 def close_agents(scheduler: Scheduler, agents: Sequence[RemoteAgent]) -> None:
-    """Stop the remote agents, and wait for them to exit.
+    """Stop the processes that read TiKV stores on other machines, and wait for them to exit.
 
-    An unreachable agent exits later, when Dask drops its Lease object.
+    A process that is unreachable exits later, when Dask drops the handle that keeps it alive.
     """
     if agents and not scheduler.is_lost:
         places = [agent.place for agent in agents]
@@ -125,9 +130,11 @@ class RemoteSource:
         return self.agent.ask(WorkerStore.read)
 
     def apply(self, decided: Mapping[int, int] | None = None) -> tuple[ReplicaStatus, ...]:
-        """Apply the store's Raft log on the remote agent, and return the status of each replica.
+        """Apply the remote store's Raft log to its snapshot, and return the status of each replica.
 
-        `decided` is remembered, so that other agents of the same store can apply the same entries.
+        `decided` lists the Regions whose entire log is known to be committed, as a map from Region
+        ID to conf_ver. It is remembered, so that other snapshots of the same store can apply the
+        same entries.
         """
         self._decided.append(dict(decided or {}))
         return self.agent.ask(WorkerStore.apply, self._decided[-1])
@@ -151,7 +158,10 @@ class RemoteSource:
         self.written_at = facts.written_at
 
     def follow(self, other: RemoteSource) -> None:
-        """Apply the same Raft log entries as another agent of this store, and finish opening it."""
+        """Bring this snapshot to the same Raft state as `other`, a snapshot of the same store.
+
+        The same Raft log entries are applied, and the store is then ready to be read.
+        """
         if self.has_log and other.has_log:
             self.read()
             for decided in other._decided:
@@ -192,13 +202,19 @@ class RemoteSource:
         return self.agent.ask(WorkerStore.blocking_locks, spans, end_ts)
 
     def add_file(self, name: str, content: Iterable[bytes]) -> Path:
-        raise UsageError(f"cannot send the file {name} to a store on another machine")
+        raise UsageError(
+            f"cannot send the file {name} to a store on another machine: this operation "
+            "supports only local stores; run the backup on the store's machine without "
+            "--executor"
+        )
 
     def rest(self) -> None:
-        """Do nothing, because the agent releases its idle resources itself."""
+        """Do nothing: the remote process releases the store's idle resources itself."""
 
     def close(self) -> None:
-        """Do nothing, because `close_agents` stops all agents together."""
+        """Do nothing: the remote processes of all stores are stopped together,
+        by `close_agents`.
+        """
 
 
 class _FetchedRecords:

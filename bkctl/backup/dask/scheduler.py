@@ -31,8 +31,10 @@ _T = TypeVar("_T")
 
 
 class DaskWorker(Struct, frozen=True):
-    """A Dask worker that can read stores; `slots` maps each store ID to its
-    concurrent job count.
+    """A Dask worker that can read TiKV stores.
+
+    `slots` maps the ID of each such store to the number of backup jobs that the worker can run on
+    it at once.
     """
 
     address: str
@@ -68,8 +70,8 @@ class Scheduler:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Disconnect, which releases all tasks and leases that the scheduler
-        holds for this client.
+        """Disconnect from the Dask scheduler, which drops this client's tasks
+        and remote processes.
         """
         self._ended.set()
         with contextlib.suppress(Exception), _silence():
@@ -77,12 +79,13 @@ class Scheduler:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the connection has broken, in which case all tasks and leases are gone."""
+        """Whether the connection to the Dask scheduler has broken, which ends all remote work."""
         return bool(self._client.status != "running")
 
     def look(self) -> None:
-        """Refresh `present` and `workers`; raise WorkerDiedError if the
-        scheduler does not answer.
+        """Fetch the current list of Dask workers from the scheduler, and store it in this object.
+
+        Raise WorkerDiedError if the scheduler does not answer.
         """
         try:
             found = self._client.scheduler_info(n_workers=-1)["workers"]

@@ -74,7 +74,7 @@ def _groups(ranges: Iterable[BackupRange], sizes: Sizes, most: int) -> Iterator[
 
 
 def _is_next(brange: BackupRange, other: BackupRange) -> bool:
-    """Return whether `other` starts where `brange` ends and may share a file with it."""
+    """Return whether key range `other` directly follows `brange` and can share a backup file."""
     # Keep ranges separate that have a digest to compare, or a replica state (per-store backups).
     return (
         not (brange.content or other.content)

@@ -75,9 +75,10 @@ class FairShares:
             self._left.setdefault(brange.view, deque()).append(brange)
 
     def forward(self, limit: int) -> list[BackupRange]:
-        """Return the next batch: up to `limit` ranges, or more if they are small.
+        """Return the next key ranges for a worker: up to `limit`, or more if they are small.
 
-        Return an empty list if no ranges are left or the executor has no free slot for them.
+        Return an empty list if no ranges are left, or if no worker is free for the stores that have
+        them.
         """
         for view, left in self._left.items():
             if left and self._executor.room_in(view):
@@ -97,12 +98,12 @@ class FairShares:
 class RunResult(Struct):
     """The result of backing up a set of key ranges: the files written, and the ranges that failed.
 
-    `unchanged` are the ranges of raw user keys that needed no file because they match the base
-    backup. `in_full` are those that were backed up in full. `contents` holds digests of the ranges'
-    data. `lost` are the keys that were omitted because of corruption.
-
-    `has_losses` is true if worker processes died, which may have left unreferenced files.
-    `newest_ts` is the newest commit timestamp seen.
+    - `unchanged`: ranges of user keys that needed no file, because they match the base backup.
+    - `in_full`: ranges of user keys that were backed up in full rather than incrementally.
+    - `contents`: digests of the ranges' data, with which the next backup detects changes.
+    - `lost`: the keys that were omitted because of corruption.
+    - `has_losses`: whether worker processes died, which may have left unreferenced files.
+    - `newest_ts`: the newest commit timestamp seen.
     """
 
     done: int = 0

@@ -19,7 +19,10 @@ from bkctl.store.open_store import SourceOptions
 
 
 class Runner(Protocol):
-    """An interface for running jobs, implemented by `bkctl.process.pool.WorkerPool`."""
+    """An interface for queuing jobs on worker processes and receiving their progress events.
+
+    `bkctl.process.pool.WorkerPool` implements it.
+    """
 
     @property
     def busy(self) -> bool:
@@ -30,7 +33,10 @@ class Runner(Protocol):
         """The number of further jobs that could start immediately."""
 
     def submit(self, job: Any) -> None:
-        """Queue a job; it starts when a worker is free. It ends in JobDone or JobLost."""
+        """Queue a job to start when a worker is free.
+
+        `wait` later returns a JobDone event for the job, or a JobLost event if its worker died.
+        """
 
     def cancel(self) -> None:
         """Ask running jobs to stop, and discard the queued ones."""
@@ -85,11 +91,13 @@ class Executor(Runner, Protocol):
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Prepare to resolve the transaction locks in `ranges`, and return the task to run.
+        """Prepare to resolve the transaction locks in the key `ranges`, before they are scanned.
 
-        An executor either adds the data that workers need to the task, or resolves the locks
-        itself. For an offline cluster, `routes` map each key to the store that has its selected
-        replica. For a running cluster, `routes` is None.
+        Return `task`, the workers' settings. An executor either adds the data that workers need to
+        these settings, or resolves the locks itself.
+
+        For an offline cluster, `routes` are key ranges that each name the store in which to look up
+        transaction status. For a running cluster, `routes` is None.
         """
 
     def dismiss(self) -> None:

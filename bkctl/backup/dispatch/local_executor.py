@@ -37,7 +37,7 @@ def range_workers(count: int) -> contextlib.AbstractContextManager[WorkerPool]:
 
 
 class LocalExecutor:
-    """An Executor for stores on this machine; any worker can read any store."""
+    """A runner of backup jobs in local worker processes, each of which can read any local store."""
 
     def __init__(self, pool: WorkerPool, jobs: int, elect: Elect | None = None) -> None:
         """Create an executor that runs up to `jobs` backup jobs at once in the worker pool.
@@ -118,10 +118,11 @@ class LocalExecutor:
         stores: Stores,
         routes: Sequence[BackupRange] | None,
     ) -> BackupTask:
-        """Write a file that maps key ranges to stores, and return the task with that file's path.
+        """Tell the workers which store to consult for the status of each key's transaction.
 
-        Workers use the file to find the store that has a transaction's status. Without `routes`,
-        the task is returned unchanged.
+        `routes` are key ranges that each name such a store. They are written to a file, and the
+        workers' settings (`task`) are returned with that file's path. If `routes` is None, `task`
+        is returned unchanged.
         """
         if routes is None:
             return task

@@ -43,11 +43,15 @@ def wait_for_locks(
     end: EndLocks = lambda locked: ([], locked),
     pauses: tuple[float, float] = (_PAUSE_SECONDS, _PAUSE_SECONDS),
 ) -> RunResult:
-    """Retry the key ranges that failed on transaction locks, and return the combined result.
+    """Retry the key ranges that failed on transaction locks, and return `result` updated.
 
-    Retrying stops when no range is locked or the timeout expires. Before each attempt, `end`
-    divides the locked ranges into those that stay failed and those to retry. `pauses` are the first
-    and the longest pause between attempts, in seconds.
+    Retrying stops when no range is locked or the timeout expires.
+
+    - `result`: the files and failures of the backup so far.
+    - `again`: backs up key ranges from a new store snapshot.
+    - `end`: called before each attempt, to divide the locked ranges into those that stay
+      failed and those to retry.
+    - `pauses`: the first and the longest pause between attempts, in seconds.
     """
     deadline, (pause, longest) = timeout.clock() + timeout.seconds, pauses
     held: list[RangeFailure] = []

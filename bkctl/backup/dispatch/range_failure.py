@@ -8,9 +8,10 @@ from bkctl.regions.plan import BackupRange
 
 
 class RangeFailure(Struct, frozen=True):
-    """A failed range and its error; `kind` is one of `bkctl.errors.KINDS`.
+    """A key range that could not be backed up, and the error that caused it.
 
-    `raw_key` is the user key that caused the failure, or None if no single key is known.
+    - `kind`: the error's category, such as `key_is_locked` (see `bkctl.errors.KINDS`).
+    - `raw_key`: the user key that caused the failure, or None if no single key is known.
     """
 
     backup_range: BackupRange

@@ -142,7 +142,7 @@ class AskCluster(Struct, frozen=True):
             if pd.cluster_id != self.cluster_id:
                 raise ClusterError(
                     f"--pd {self.cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
-                    f"belongs to cluster {self.cluster_id}"
+                    f"belongs to cluster {self.cluster_id}; specify the PD of the store's cluster"
                 )
             yield LockResolver(StoreClient(pd, self.api_version))
 

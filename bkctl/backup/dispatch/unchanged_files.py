@@ -38,8 +38,10 @@ _DELETED_KEYS = "rocksdb.deleted.keys"
 class Changes(Struct, frozen=True):
     """The key ranges that an incremental backup must read, and the data that it can skip.
 
-    `ranges` may have changed. `unchanged` are the other ranges, and `skipped` lists their Regions
-    with the reason. `unread` are the SST files that can be left out of the store snapshot.
+    - `ranges`: the key ranges that may have changed since the base backup.
+    - `unchanged`: the key ranges that cannot have changed.
+    - `skipped`: the Regions of the unchanged ranges, each with a reason for the report.
+    - `unread`: the SST files that can be left out of the store snapshot.
     """
 
     ranges: tuple[BackupRange, ...]

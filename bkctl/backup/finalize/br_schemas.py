@@ -59,7 +59,10 @@ def covers_schemas(covered: Iterable[CoveredKeys]) -> bool:
 
 
 def in_full(covered: Iterable[CoveredKeys]) -> KeySet:
-    """Return the keys that are backed up in full rather than incrementally."""
+    """Return the keys for which a backup holds all data, rather than only incremental changes.
+
+    `covered` are the backup's key ranges, each with its start timestamp, which is 0 for all data.
+    """
     return KeySet.of(each.keys for each in covered if not each.start_ts)
 
 
@@ -72,11 +75,14 @@ def with_schemas(
     required: bool = False,
     wanted: TableFilter | None = None,
 ) -> tuple[BackupMeta, tuple[str, ...]]:
-    """Return a full backup's metadata with table schemas added, and notes about omitted tables.
+    """Add TiDB's table schemas to a full backup's metadata, so that br can restore the tables.
 
-    The files must have been written with `by_table`. Tables that are not entirely `covered` are
-    omitted, because br would restore them incompletely; all tables are omitted if some meta keys
-    are not covered. `wanted` is the backup's table filter.
+    Return the new metadata, and notes for the user about omitted tables. Each of the backup's files
+    must hold data of a single table.
+
+    `covered` are the key ranges in the backup. Tables that are not entirely within them are
+    omitted, because br would restore them incompletely; all tables are omitted if some of TiDB's
+    meta keys are missing. `wanted` is the backup's table filter.
 
     Raise StorageError if the files cannot be read back, and CorruptionError if schemas are
     `required` but none can be read.
@@ -85,7 +91,9 @@ def with_schemas(
     table_notes: list[str] = []
     try:
         if not covers_schemas(covered):
-            raise CorruptionError("some of TiDB's meta keys are not in the backup")
+            raise CorruptionError(
+                "some of TiDB's meta keys are not in the backup (they hold the table definitions)"
+            )
         described, missing = describe_tables(
             backup_dir, meta, in_full(covered), cipher, wanted, notify=table_notes.append
         )

@@ -62,10 +62,12 @@ def with_recovery_points(
 
 
 def with_store_states(job: Job, read: ReadPlan) -> ReadPlan:
-    """Mark the planned key ranges whose data could differ in a later snapshot of the store.
+    """Tag the key ranges that a resumed backup must read again if the store changes in between.
 
-    Return the read plan, in which each such range carries a digest of the store's current state. A
-    resumed backup reuses the checkpoint of such a range only if the digest is unchanged.
+    These are the ranges whose data at the backup's end timestamp could differ in a later store
+    snapshot. Return the plan `read`, in which each such range carries a digest of the store's
+    current state. A resumed backup reuses the checkpoint of such a range only if the digest is
+    unchanged.
     """
     scope = job.scope
     end_ts = scope.end_ts
@@ -169,8 +171,9 @@ def _last_active_ts(source: OpenStore, started_at: float) -> int:
 def _ranges_with_earlier_recovery_point(
     job: Job, read: ReadPlan, end_ts: int
 ) -> Iterator[tuple[KeyRange, int]]:
-    """Yield the key range and recovery point of each planned range that is
-    incomplete at `end_ts`.
+    """Yield each planned key range that may be missing writes from before `end_ts`.
+
+    Each range comes with its recovery point, the latest timestamp up to which it has all writes.
     """
     by_region = _recovery_points_by_region(job, read)
     for brange in (*read.plan.ranges, *read.plan.unchanged):

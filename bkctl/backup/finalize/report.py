@@ -37,9 +37,11 @@ _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 
 
 def make_report(job: Job, read: ReadPlan, result: RunResult, resumed: int) -> Report:
-    """Build the report of a run; `resumed` is the number of ranges that earlier runs finished.
+    """Build the report of a backup: its status, key ranges, statistics and errors.
 
-    Ranges are counted as planned, even if they were backed up in several pieces.
+    `read` is the backup's plan, and `result` holds the files written and the failures. `resumed` is
+    the number of key ranges finished before the backup was resumed. Ranges are counted as planned,
+    even if they were backed up in several pieces.
     """
     request, scope, plan = job.request, job.scope, read.plan
     failed_in = [
@@ -120,8 +122,9 @@ def capture_lineages(job: Job) -> tuple[StoreLineage, ...]:
 
 
 def refusal_report(job: Job, read: ReadPlan) -> Report:
-    """Build the report of a backup that did not start because some requested
-    keys are not covered.
+    """Build the failure report of a backup that was rejected before any data was read.
+
+    This happens if some of the requested keys are in no Region that can be read from the stores.
     """
     report = make_report(job, read, RunResult(failures=list(read.refused)), 0)
     errors = (*uncovered_to_errors(read.cover.uncovered), *report.errors)
@@ -129,7 +132,11 @@ def refusal_report(job: Job, read: ReadPlan) -> Report:
 
 
 def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError, ...]:
-    """Convert the key ranges that a backup does not cover to errors with TiKV's error kinds."""
+    """Return a report error for each requested key range that is missing from the backup.
+
+    The error kind is TiKV's "not leader" if the data is on another store, and otherwise TiKV's
+    "region not found".
+    """
     return tuple(
         RangeError(
             each.region_id,

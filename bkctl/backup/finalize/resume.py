@@ -158,26 +158,28 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
         if recorded.get(name) != value:
             raise UsageError(
                 f"{backup_dir.where} was started with {name} {recorded.get(name)!r}, but this run "
-                f"has {value!r}; use the original setting, or start a new backup with a different "
-                "--name"
+                f"has {value!r}; a backup can be continued only with the same settings, so use "
+                "the original setting, or start a new backup with a different --name"
             )
 
 
 def _is_of_any_base(claim: bytes | None) -> bool:
-    """Return whether an incomplete backup was started without a specific base backup.
+    """Return whether an interrupted backup may be resumed with any base backup.
 
-    Such a backup read only the changes since its start timestamp, for all keys. The result is
-    always false for `--part` backups, because their stores must agree on a base.
+    This is so if its in-progress marker file, whose content is `claim`, names no base. Such a
+    backup read only the changes since its start timestamp, for all keys. The result is always false
+    for `--part` backups, because their stores must agree on a base.
     """
     parsed = parse_claim(claim)
     return parsed is not None and not parsed.base and not parsed.is_parted
 
 
 def was_started_by_table(backup_dir: BackupDir, schemas: bool | None) -> bool:
-    """Return whether the incomplete backup splits its files by table; a resumed run must do the
-    same.
+    """Return whether an interrupted backup wrote separate SST files for each table, as br needs.
 
-    Raise UsageError if `schemas` requests the opposite.
+    The resumed backup must do the same. `schemas` is True for `--schemas`, False for
+    `--no-schemas`, and otherwise None. Raise UsageError if that option contradicts the interrupted
+    backup.
     """
     if (claim := backup_dir.read_claim()) is None:
         return False
@@ -210,13 +212,16 @@ def keep_finished(
     written_at: float = 0.0,
     others: Iterable[str] = (),
 ) -> list[FinishedRange]:
-    """Prepare to resume a backup: return its reusable checkpoints, and delete its other leftovers.
+    """Prepare to resume a backup: return its reusable checkpoints, and delete its other files.
 
-    The checkpoints are in key order, do not overlap, and lie within the planned key `ranges`, which
-    must also be in key order. `others` names further files to keep.
+    A checkpoint records a finished key range and its SST files. The returned checkpoints are in key
+    order and do not overlap.
 
-    `replica_statuses` identify the keys for which the Raft log is ahead of the store. `written_at`
-    is the time of the store's last write, in Unix seconds.
+    - `ranges`: the planned key ranges, in key order. Checkpoints outside them are dropped.
+    - `replica_statuses`: the Raft state of each Region, which shows the keys for which the
+      Raft log is ahead of the store.
+    - `written_at`: the time of the store's last write, in Unix seconds.
+    - `others`: the names of further files to keep.
     """
     claim = backup_dir.read_claim()
     # Earlier releases did not record the state of the store that they read.

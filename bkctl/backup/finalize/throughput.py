@@ -79,8 +79,10 @@ class PaceNotes(Listener):
         return self._clock() - self._started_at
 
     def _note(self, place: bytes, plain_bytes: int) -> int:
-        """Record the bytes that a range has read since its last report, and
-        return its new total.
+        """Add a key range's newly read bytes to the throughput history, and return the range's
+        total.
+
+        `place` is the range's start key, and `plain_bytes` are its uncompressed bytes read so far.
         """
         now = self._elapsed
         counted, since = self._counted.get(place, (0, now))

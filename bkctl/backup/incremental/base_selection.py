@@ -53,19 +53,20 @@ class BackupIdentity(Struct, frozen=True):
 
 
 class Base(Struct, frozen=True):
-    """The earlier backup that an incremental backup is based on.
+    """The earlier backup (the base) that an incremental backup continues from.
 
-    `name` is empty if a full backup is taken instead, and `note` explains the choice. The base ends
-    at `start_ts` and depends on the backups in `chain`. `sha256` is the hash of its backupmeta.
-
-    The base contains the raw user keys `covered_keys`, and `through` holds their recovery points.
-    Changes to `eligible_keys` can be found by commit timestamp. All other keys must be compared
-    with the base, and `comparison_reason` says why.
-
-    `sums` are digests of the data in the base's key ranges. `contents` are the same for RawKV data
-    without timestamps.
-
-    If there is no base, `reached` is a timestamp that the cluster is known to have passed.
+    - `start_ts`: the base's end timestamp, at which the new backup starts.
+    - `name`: the base's name, or empty if there is no base.
+    - `note`: an explanation of the choice, for the user.
+    - `eligible_keys`: the keys whose changes can be found by commit timestamp. All other keys
+      must be compared with the base, and `comparison_reason` says why.
+    - `covered_keys`: the user keys that the base contains.
+    - `through`: for those keys, the timestamps up to which the base has no missing writes.
+    - `chain`: the names of the base and of the backups that it depends on.
+    - `sums`: digests of the data in the base's key ranges.
+    - `contents`: the corresponding digests for RawKV data without timestamps.
+    - `reached`: if there is no base, a timestamp that the cluster is known to have passed.
+    - `sha256`: the hash of the base's backupmeta.
     """
 
     start_ts: int
@@ -200,10 +201,11 @@ def _build_on(
 
 
 def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
-    """Return a copy of `base` that records how far the cluster's timestamps have advanced.
+    """Record in a copy of `base` the latest timestamp that the cluster is known to have passed.
 
-    Its `reached` field is the latest timestamp that, according to earlier backups, the cluster has
-    passed.
+    The timestamp comes from earlier backups of the same data (`subject`), and is stored in the
+    field `reached`. It lets a backup claim to be complete up to that time without trusting this
+    machine's clock.
     """
     same = [
         backup
@@ -214,10 +216,10 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: Base) -> Base:
 
 
 def _with_reached(storage: Storage, base: Base, same: Sequence[BackupSummary]) -> Base:
-    """Return a copy of `base` that records how far the cluster's timestamps have advanced.
+    """Record in a copy of `base` the latest timestamp that the cluster is known to have passed.
 
-    The evidence comes from the earlier backups in `same`. The store itself may no longer show it,
-    because GC can remove the newest commits.
+    The evidence comes from `same`, the earlier backups of the same data. The store itself may no
+    longer show it, because GC can remove the newest commits.
     """
     latest = max(same, key=_reached)
     lineages = load_chain(storage, [latest]).links[0].lineages
@@ -334,23 +336,24 @@ def _start_order(backup: BackupSummary) -> tuple[str, str]:
 
 def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
     """Raise UsageError if GC may have removed versions that the backup needs."""
-    shown = f"the GC safe point {safe_point} ({format_ts(safe_point)})"
+    shown = f"{safe_point} ({format_ts(safe_point)})"
     if start_ts and safe_point > start_ts:
         raise UsageError(
-            f"{shown} is later than the start timestamp {start_ts} ({format_ts(start_ts)}), so GC "
-            "may have removed deletes since then, and there is no base backup to compare with. "
-            "Take a full backup (--start-ts 0)"
+            f"the GC safe point {shown} is later than the start timestamp {start_ts} "
+            f"({format_ts(start_ts)}), so GC may have removed deletes since then, and there is no "
+            "base backup to compare with. Take a full backup (--start-ts 0)"
         )
     if safe_point > end_ts:
         raise UsageError(
-            f"{shown} is later than --end-ts {end_ts} ({format_ts(end_ts)}), so GC may have "
-            "removed versions that the backup needs. Specify a later --end-ts"
+            f"the GC safe point {shown} is later than --end-ts {end_ts} ({format_ts(end_ts)}), so "
+            "GC may have removed versions that the backup needs. Specify a later --end-ts"
         )
 
 
 def _is_unrelated(backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Return whether `backup` cannot be a base because of its table filter or
-    its encryption key.
+    """Return whether `backup` cannot be the base of an incremental backup of `subject`.
+
+    This checks only whether `backup` is limited to some tables, or uses another encryption key.
     """
     facts = backup.facts
     return bool(facts.tables) or facts.key_check != subject.key_check
@@ -377,7 +380,11 @@ def _is_of_other_store(backup: BackupSummary, subject: BackupIdentity) -> bool:
 
 
 def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | None:
-    """Return the reason why `backup` cannot be a base for this data, or None if it can."""
+    """Describe how `backup` differs from the data to back up (`subject`), or return None.
+
+    A different mode, store, cluster, column family, API version or key range means that `backup`
+    cannot be the base of the incremental backup.
+    """
     facts = backup.facts
     if facts.mode != subject.mode:
         return "holds raw data" if facts.mode == "raw" else "holds transactional data"

@@ -90,9 +90,11 @@ def cut_by_sums(ranges: Iterable[BackupRange], sums: Sequence[Content]) -> list[
 def since_base(
     covered: Iterable[CoveredKeys], unchanged: Iterable[KeyRange], start_ts: int
 ) -> tuple[CoveredKeys, ...]:
-    """Return a backup's covered key ranges, with the `unchanged` keys marked as incremental.
+    """Mark the keys that matched the base backup as incremental in a backup's list of key ranges.
 
-    For those keys, the backup holds only the changes since `start_ts`.
+    Return the ranges `covered`, split so that the `unchanged` keys have the start timestamp
+    `start_ts`. No files were written for those keys, so a restore must take their data from the
+    base backup.
     """
     since = KeySet.of(unchanged)
     if not since:
@@ -126,8 +128,9 @@ def _group_adjacent(ranges: Iterable[BackupRange]) -> Iterator[list[BackupRange]
 
 
 def _clip_ranges(run: Sequence[BackupRange], start: bytes, end: bytes) -> Iterator[BackupRange]:
-    """Yield the parts of adjacent ranges that are in `[start, end)`. An empty
-    end means infinity.
+    """Yield the adjacent key ranges in `run`, clipped to `[start, end)`.
+
+    An empty `end` means no upper bound.
     """
     first = bisect_left(run, start, key=lambda brange: brange.start_key)
     if first == len(run) or run[first].start_key != start:

@@ -68,7 +68,8 @@ class GcHold:
             except ClusterError as e:
                 self._notify(
                     "cannot extend the service GC safe point to --gc-ttl, so it expires within "
-                    f"{HELD_SECONDS} s: {e}"
+                    f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
+                    f"backup needs: {e}"
                 )
 
     def begin(

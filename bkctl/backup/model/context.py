@@ -33,9 +33,12 @@ if TYPE_CHECKING:
 
 
 class RunContext(Struct, frozen=True):
-    """The executor, progress listener and cancellation check of a run.
+    """The services that the steps of a backup use while it runs.
 
-    `notify` receives informational messages and warnings for the user.
+    - `executor`: opens the stores, and runs the scans in worker processes.
+    - `listener`: receives progress events.
+    - `is_cancelled`: returns true once the backup should stop.
+    - `notify`: receives informational messages and warnings for the user.
     """
 
     executor: Executor
@@ -47,14 +50,16 @@ class RunContext(Struct, frozen=True):
 class Job(Struct, frozen=True):
     """One backup that is about to run, with its stores, destination, name and time range decided.
 
-    `start_time` is in Unix seconds. With `resumes`, the incomplete backup of that name is resumed.
-    With `reads_all`, an incremental backup also reads the ranges that cannot have changed.
-    `knows_gc` means that the GC safe point is known not to have passed the end timestamp.
-
-    `store_id` is the store's own ID or the one the user specified, and `base` is the base backup.
-    `records` is the backup's subdirectory for checkpoints. `home` lists the Regions of an offline
-    cluster in which transaction status can be looked up locally, if they differ from those selected
-    among `stores`.
+    - `store_id`: the store's own ID, or the one that the user specified.
+    - `base`: the earlier backup that an incremental backup continues from.
+    - `start_time`: when the backup started, in Unix seconds.
+    - `records`: the backup's subdirectory for checkpoints.
+    - `home`: the Regions of an offline cluster in which transaction status can be looked up
+      locally, if they differ from those selected among `stores`.
+    - `resumes`: whether the incomplete backup of this name is resumed.
+    - `reads_all`: whether an incremental backup also reads the ranges that cannot have
+      changed.
+    - `knows_gc`: whether the GC safe point is known not to have passed the end timestamp.
     """
 
     request: BackupRequest
@@ -96,12 +101,15 @@ class StoreReads(Struct, frozen=True):
 
 
 class ReadPlan(Struct, frozen=True):
-    """The key ranges to read, and the stores to read them from, by store index.
+    """The final plan of a backup: the key ranges to read, and the stores to read them from.
 
-    `cover` lists the requested keys that are and are not covered. `refused` are planned ranges that
-    must not be read from their store. `minority` are the IDs of planned Regions without a Raft
-    quorum. `has_schemas` means that the backup may contain TiDB's schemas, and then contains all of
-    them. `lost` are the keys lost to corruption in the store.
+    - `reads`: each store's snapshot and SST files, by store index.
+    - `cover`: which of the requested keys the backup will contain, and which it will not.
+    - `refused`: planned ranges that are unsafe to read from their store, and so fail.
+    - `minority`: the IDs of planned Regions without a Raft quorum.
+    - `has_schemas`: whether the backup may contain TiDB's schemas. If so, it contains them
+      all.
+    - `lost`: the keys that are unreadable because of corruption in the store.
     """
 
     plan: Plan
@@ -116,16 +124,19 @@ class ReadPlan(Struct, frozen=True):
 
     @property
     def ranges(self) -> list[BackupRange]:
-        """The planned ranges, excluding the refused ones."""
+        """The key ranges to scan: all planned ranges except those that are unsafe to read."""
         refused = {span_of(failure.backup_range) for failure in self.refused}
         return [brange for brange in self.plan.ranges if span_of(brange) not in refused]
 
 
 class Claimed(Struct, frozen=True):
-    """The backup directory reserved for this run, and the key ranges that earlier runs finished.
+    """The backup directory reserved for a new or resumed backup, and the progress already in it.
 
-    `lineages` record the RocksDB state of each store for the next incremental backup. They are
-    omitted if earlier runs finished any range, because the writes since those runs are unknown.
+    - `finished`: the checkpoints of key ranges that were finished before the backup was
+      resumed.
+    - `lineages`: the RocksDB state of each store, recorded for the next incremental backup.
+      This is empty if any range was already finished, because the writes since then are
+      unknown.
     """
 
     backup_dir: BackupDir
@@ -133,5 +144,8 @@ class Claimed(Struct, frozen=True):
     lineages: tuple[StoreLineage, ...] = ()
 
     def spans(self, has_plain_keys: bool) -> list[Span]:
-        """Return the data key ranges that earlier runs finished."""
+        """Return the RocksDB key ranges that were already backed up before this backup was resumed.
+
+        `has_plain_keys` is true if the store's keys are not memcomparable-encoded.
+        """
         return [finished_span(record, has_plain_keys) for record in self.finished]

@@ -28,7 +28,9 @@ _GAP = "no region in the region map covers these keys"
 
 
 class Cover(Struct, frozen=True):
-    """The key ranges that a backup covers, and the requested ranges that it does not cover."""
+    """The requested keys of a backup, divided into those that it contains and
+    those that it omits.
+    """
 
     covered: tuple[CoveredKeys, ...]
     uncovered: tuple[UncoveredKeys, ...]
@@ -105,7 +107,10 @@ def limited_to(plan: Plan, wanted: KeySet, is_raw: bool) -> Plan:
 def without(
     covered: Iterable[CoveredKeys], lost: Iterable[UncoveredKeys]
 ) -> tuple[CoveredKeys, ...]:
-    """Return the covered key ranges without the `lost` keys."""
+    """Remove the keys `lost` to corruption from the key ranges that a backup contains.
+
+    Return the remaining ranges.
+    """
     gone = KeySet.of(each.keys for each in lost)
     if not gone:
         return tuple(covered)
@@ -119,8 +124,10 @@ def without(
 def taken_in_full(
     covered: Iterable[CoveredKeys], in_full: Iterable[KeyRange]
 ) -> tuple[CoveredKeys, ...]:
-    """Return the covered key ranges, with the keys in `in_full` changed from
-    incremental to full.
+    """Mark keys that an incremental backup copied completely as independent of its base backup.
+
+    Return the backup's key ranges, `covered`, split so that the keys in `in_full` have the start
+    timestamp 0.
     """
     taken = KeySet.of(in_full)
     found: list[CoveredKeys] = []
@@ -132,7 +139,10 @@ def taken_in_full(
 
 
 def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[UncoveredKeys, ...]:
-    """Return the `lost` keys that are within `asked`, as disjoint ranges in key order."""
+    """Merge overlapping reports of keys lost to corruption into disjoint ranges in key order.
+
+    Only keys within `asked`, the keys that the user requested, are returned.
+    """
     ranges = [each.keys for each in lost]
     return tuple(
         UncoveredKeys(keys, lost[number].region_id, lost[number].reason)
@@ -143,10 +153,11 @@ def disjoint_lost_keys(lost: Sequence[UncoveredKeys], asked: KeySet) -> tuple[Un
 def _with_nearby_keys(
     ranges: Iterable[BackupRange], keys: KeySet, is_raw: bool
 ) -> Iterator[tuple[BackupRange, KeySet, KeySet]]:
-    """Yield each backup range together with the entries of `keys` that may overlap it.
+    """Pair each backup range with the ranges of the set `keys` that may overlap it.
 
-    Each item is a tuple of the backup range, the set of its own keys, and the set of those entries.
-    The keys in both sets are encoded like Region boundaries.
+    This avoids intersecting every backup range with the entire set. Each item is a tuple of the
+    backup range, its own keys, and the nearby ranges of `keys`. Both key sets are encoded like
+    Region boundaries.
     """
     known = [_encoded(each, is_raw) for each in keys.ranges]
     starts = [each.start_key for each in known]
@@ -162,7 +173,10 @@ def _keys_of(ranges: Iterable[BackupRange]) -> KeySet:
 
 
 def _explain(plan: Plan, left: KeySet, is_raw: bool) -> Iterator[UncoveredKeys]:
-    """Yield the uncovered key ranges, each with its Region ID (0 if unknown) and the reason."""
+    """Yield the requested key ranges that the backup omits (`left`), each with the reason.
+
+    Each range also has the ID of its Region, or 0 if that is unknown.
+    """
     skipped = [each for each in plan.skipped if each.keys is not None]
     found: list[UncoveredKeys] = []
     for keys, number in assign_keys_to_ranges(

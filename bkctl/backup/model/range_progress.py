@@ -29,7 +29,7 @@ def span_of(backup_range: BackupRange) -> Span:
 
 
 def finished_span(record: FinishedRange, is_raw: bool) -> Span:
-    """Return the start and end data keys of a range that an earlier run finished."""
+    """Return the start and end RocksDB keys of the key range that a checkpoint records as done."""
     return to_data_bounds(record.start_key, record.end_key, is_raw)
 
 
@@ -89,7 +89,9 @@ def subtract_spans(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[
 
 
 def count_completed(ranges: Sequence[BackupRange], spans: Iterable[Span]) -> int:
-    """Count the ranges that `spans` cover completely."""
+    """Count the planned key `ranges` that lie entirely within the finished key
+    intervals `spans`.
+    """
     return len(ranges) - len({span_of(planned) for planned in _incomplete_ranges(ranges, spans)})
 
 

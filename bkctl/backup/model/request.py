@@ -36,47 +36,59 @@ WindowReader = Callable[[SchemaReader], tuple[bytes, bytes]]
 class BackupRequest(Struct, frozen=True):
     """The source, destination and options of a backup; sizes are in bytes.
 
-    `rate_limit` limits writes to the storage, in bytes per second across all workers.
+    Source:
 
-    `load_regions` returns the current Region map once the store is open; `asks_pd` is true if it
-    queries PD. If `name` is None, the backup is named after its end timestamp and kind. If
-    `store_id` is None, the store's own ID is used. With `read_all`, an incremental backup also
-    reads ranges that cannot have changed.
+    - `load_regions`: returns the current Region map once the store is open.
+    - `asks_pd`: whether `load_regions` queries PD.
+    - `store_id`: None to use the store's own ID.
+    - `others`: further stores of the same cluster.
+    - `chooses`: take the Regions from the stores' own metadata, and read each from the replica
+      with the newest Raft log.
+    - `allow_minority`: accept Regions without a Raft quorum, which are otherwise rejected.
+    - `allow_gaps`: finalize the backup even if some requested keys are missing, because no
+      Region contains them or they belong to another store.
+    - `tables`: limits the backup to the matching TiDB tables, their schemas and mysql.tidb.
+    - `read_window`: returns the key range to back up, if it is specified by table names.
 
-    `resume` resumes the incomplete backup `name`. `resume_newest` does so with that backup's
-    original end timestamp; without a name, it resumes the most recently started backup of the same
-    data, if any. `compared` holds further options, by name, that must match the original run.
+    Output:
 
-    `start_by_clock` is true if the start was specified as a relative time, and so is approximate.
+    - `name`: None to name the backup after its end timestamp and kind.
+    - `cipher`: encrypts the files.
+    - `schemas`: whether to write table schemas for br. None writes them if there are any, and
+      True requires them.
+    - `rate_limit`: limits writes to the storage, in bytes per second across all workers.
+    - `wait_lock`: the seconds to wait for another process to release the repository lock.
 
-    An `incremental` backup starts where the newest backup of the same data in the storage ends. It
-    becomes a full backup if there is none, or if the chain's full backup is `full_every` seconds
-    old. With `gc_safe_point` (a TSO), a time range that GC has reached is rejected; `gc_hold` sets
-    a service GC safe point to prevent that.
+    Resuming:
 
-    `wait_locks` is how long to retry locked ranges. `resolve_locks` resolves transaction locks from
-    the transaction status in the store, as TiKV would; `cluster` is asked to resolve the others.
-    `cipher` encrypts the files.
+    - `resume`: resume the incomplete backup `name`.
+    - `resume_newest`: resume with that backup's original end timestamp. Without a name, resume
+      the most recently started backup of the same data, if any.
+    - `compared`: further options, by name, that must match those of the interrupted backup.
 
-    `wait_lock` is the number of seconds to wait for another run to release the repository lock.
+    Incremental backups and GC:
 
-    `allow_gaps` finalizes the backup even if some requested keys are not covered, because no Region
-    contains them or they belong to another store.
+    - `incremental`: start where the newest backup of the same data in the storage ends. A full
+      backup is taken if there is none, or if the chain's full backup is `full_every` seconds
+      old.
+    - `read_all`: also read the key ranges that cannot have changed.
+    - `start_by_clock`: whether the start was specified as a relative time, and so is
+      approximate.
+    - `gc_safe_point`: a TSO. A time range that GC has reached is rejected.
+    - `gc_hold`: sets a service GC safe point to keep GC from reaching the time range.
 
-    `others` are further stores of the same cluster. With `chooses`, Regions come from the stores'
-    own metadata, and each is read from the replica with the newest Raft log. Regions without a
-    quorum are rejected unless `allow_minority` is set.
+    Transaction locks:
 
-    `schemas` controls whether table schemas are written for br: None means if there are any, and
-    True requires them.
+    - `wait_locks`: how long to retry locked key ranges.
+    - `resolve_locks`: resolve locks from the transaction status in the store, as TiKV would.
+    - `cluster`: the running cluster, which is asked to resolve the other locks.
 
-    `tables` limits the backup to the matching TiDB tables, their schemas and the table mysql.tidb.
+    Parallelism:
 
-    `read_window` returns the scope's key range if it is specified by table names.
-
-    `piece_size` is the minimum size of the pieces that a range is split into for parallel workers.
-    Each worker takes `batch_size` ranges at a time. The default is eight, or more if they are
-    small, in which case adjacent ones are joined (`bkctl.backup.dispatch.coalesce_ranges`).
+    - `piece_size`: the minimum size of the pieces into which a large key range is split.
+    - `batch_size`: the number of key ranges that a worker takes at a time. The default is
+      eight, or more if they are small, in which case adjacent ones are joined
+      (`bkctl.backup.dispatch.coalesce_ranges`).
     """
 
     source: SourceOptions

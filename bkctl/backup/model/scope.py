@@ -84,7 +84,7 @@ class Scope(Struct, frozen=True):
 
     @property
     def asked(self) -> KeySet:
-        """The exact set of requested keys."""
+        """The keys to back up: the requested key range, limited to the selected tables if any."""
         window = KeySet.of([self.window])
         return window if self.keys is None else window & self.keys
 

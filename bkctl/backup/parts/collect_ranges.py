@@ -29,13 +29,15 @@ from bkctl.repository.backup_dir.report import PartNote
 
 
 class Gathered(Struct, frozen=True):
-    """The combined progress of all stores in a `--part` backup.
+    """The combined progress of a backup in which each store is backed up separately (`--part`).
 
-    `result` holds the files of the finished key ranges, and `left` are the ranges that are still
-    missing. Of the `total` ranges that must be read, `done` are finished. `unchanged` ranges need
-    not be read, and `refused` ranges must not be read from any store.
-
-    A range's `view` is the index of the store that has its selected replica.
+    - `result`: the files of the finished key ranges.
+    - `left`: the key ranges that are not backed up yet. The `view` of each is the index of the
+      store that must back it up.
+    - `refused`: the key ranges that are unsafe to read from any store, each with the reason.
+    - `total`: the number of key ranges that must be read.
+    - `done`: how many of those are finished.
+    - `unchanged`: the key ranges that have no changes, and so need not be read.
     """
 
     result: RunResult

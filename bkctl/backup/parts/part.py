@@ -58,10 +58,13 @@ _FREED_PAUSE = 2.0
 
 
 class PartOutcome(Struct, frozen=True):
-    """The result of a per-store backup: its report, and human-readable notes on the remaining work.
+    """The result of backing up one store as its share of a multi-machine backup (`--part`).
 
-    `is_elected` is true if replica selection is final for all Regions of the store. `is_freed` is
-    true if the cluster has resolved locks on which ranges failed.
+    - `left`: messages for the user about the work that other stores must still do.
+    - `is_elected`: whether it is settled, for all Regions of the store, which replica to back
+      up.
+    - `is_freed`: whether the cluster has resolved transaction locks on which key ranges
+      failed, so that a retry can succeed.
     """
 
     report: Report
@@ -243,7 +246,10 @@ def _opened(request: BackupRequest, listener: Listener) -> Iterator[Storage]:
 
 
 def _plan(job: Job, quorum: Quorum, state: PartState) -> ReadPlan:
-    """Plan the ranges of the Regions whose selected replica is on this store."""
+    """Plan this store's share of a multi-machine backup, and return the key ranges to read.
+
+    The share consists of the Regions whose replica on this store was selected to be backed up.
+    """
     request, scope = job.request, job.scope
     chosen = quorum.regions
     regions = Regions(chosen.region_map, chosen.skipped, chosen)
@@ -291,7 +297,11 @@ def _own_cover(plan: Plan, scope: Scope) -> Cover:
 def _keep_valid_checkpoints(
     parts_folder: PartsFolder, job: Job, read: ReadPlan, quorum: Quorum, state: PartState
 ) -> list[FinishedRange]:
-    """Return the checkpoints with valid files and an unchanged replica state; delete the others."""
+    """Return the checkpoints of this store that a repeated `--part` backup can reuse.
+
+    A checkpoint is reusable if its SST files are valid and its Region replica is still in the same
+    Raft state. The store's other checkpoints and SST files are deleted.
+    """
     records: list[FinishedRange] = []
     end = b""
     for record in parts_folder.records(job.store_id):
@@ -318,7 +328,7 @@ def _unchanged(brange: BackupRange) -> FinishedRange:
 
 
 def _describe_remaining_work(quorum: Quorum, state: PartState) -> Iterator[str]:
-    """Yield messages about the work that other stores must do before the backup can be sealed."""
+    """Yield messages about what other stores must do before a `--part` backup can be finalized."""
     chosen, own = quorum.regions, quorum.number_of(state.store_id)
     elsewhere: dict[int, int] = {}
     for region in chosen.region_map.regions:

@@ -74,9 +74,9 @@ class PartsFolder:
         ]
 
     def read_state(self, store_id: int) -> PartState | None:
-        """Return a store's recorded state, or None if it has none.
+        """Read the Raft state that a store recorded in this backup, or return None if it has none.
 
-        Raise CorruptionError if the file is corrupt or belongs to another store.
+        Raise CorruptionError if the state file is corrupt or belongs to another store.
         """
         name = self._object(f"store-{store_id}.state")
         where = f"{self.backup_dir.where}: {PARTS_FOLDER}/store-{store_id}.state"
@@ -91,7 +91,8 @@ class PartsFolder:
             return None
         if state.store_id != store_id:
             raise CorruptionError(
-                f"{where}: the file contains the state of a different store, store {state.store_id}"
+                f"{where}: the file contains the state of a different store, store "
+                f"{state.store_id}, although its name is that of store {store_id}"
             )
         self._read[store_id] = digest, state
         return state
@@ -102,7 +103,9 @@ class PartsFolder:
         return info.modified * 1000 if info is not None else 0.0
 
     def write_state(self, state: PartState) -> None:
-        """Write a store's state, replacing any earlier one."""
+        """Save the Raft state of a store's Regions for the other stores,
+        replacing any earlier one.
+        """
         self.storage.write(self._object(f"store-{state.store_id}.state"), state.encode())
 
     def lock(
@@ -118,11 +121,11 @@ class PartsFolder:
         return repository_lock(self.storage, command, notify=notify, of=of, wait=wait)
 
     def write_report(self, store_id: int, report: Report) -> None:
-        """Write the report of a store's last run."""
+        """Save the report of a store's latest `--part` backup attempt, for `bkctl seal` to read."""
         self.storage.write(self._object(f"store-{store_id}.report.json"), report.to_json())
 
     def read_report(self, store_id: int) -> Report | None:
-        """Return the report of a store's last run, or None if it is missing or corrupt."""
+        """Return the report of a store's latest `--part` attempt, or None if missing or corrupt."""
         name = self._object(f"store-{store_id}.report.json")
         try:
             with open_stored(self.storage, name, _MAX_REPORT_BYTES) as stored:
@@ -135,11 +138,17 @@ class PartsFolder:
         return read_checkpoints(self.storage, self.name, records_of(store_id))
 
     def unchanged(self, store_id: int) -> list[FinishedRange]:
-        """Return a store's checkpoints of unchanged ranges in key order, skipping corrupt ones."""
+        """Return the key ranges that a store's incremental backup skipped as unchanged.
+
+        The ranges are in key order. Corrupt records are ignored.
+        """
         return read_checkpoints(self.storage, self.name, unchanged_of(store_id))
 
     def write_unchanged(self, store_id: int, ranges: Iterable[FinishedRange]) -> None:
-        """Write a store's checkpoints of unchanged ranges, replacing earlier ones."""
+        """Record the key ranges that a store's incremental backup skips as unchanged.
+
+        This replaces the earlier list, and shows `bkctl seal` that these ranges need no files.
+        """
         folder = unchanged_of(store_id)
         names = write_checkpoints(self.storage, self.name, ranges, folder)
         present = [info.name for info in self.storage.list(self._own(folder))]
@@ -189,5 +198,8 @@ def records_of(store_id: int) -> str:
 
 
 def unchanged_of(store_id: int) -> str:
-    """Return the directory of a store's checkpoints of unchanged ranges, relative to the backup."""
+    """Return the directory that lists the key ranges that a store skipped as unchanged.
+
+    The path is relative to the backup directory.
+    """
     return f"{PARTS_DONE_FOLDER}/unchanged-{store_id}"

@@ -37,7 +37,10 @@ class Quorum(Struct, frozen=True, dict=True):
 
     @classmethod
     def of(cls, states: Iterable[PartState], *, allow_minority: bool) -> Quorum:
-        """Build a Quorum from `states`; if a store occurs twice, its last state is used."""
+        """Combine the Raft states that the stores recorded, in order to select Region replicas.
+
+        If a store occurs twice in `states`, its last state is used.
+        """
         by_store = {state.store_id: state for state in states}
         return cls(tuple(by_store[store_id] for store_id in sorted(by_store)), allow_minority)
 
@@ -128,7 +131,7 @@ class Quorum(Struct, frozen=True, dict=True):
         return replace(self.regions, numbers=alike)
 
     def number_of(self, store_id: int) -> int:
-        """Return the index of a store in `states`."""
+        """Return the position of a store among the participating stores, sorted by store ID."""
         return [state.store_id for state in self.states].index(store_id)
 
     def decided_of(self, store_id: int) -> dict[int, int]:
@@ -160,7 +163,11 @@ class Quorum(Struct, frozen=True, dict=True):
         return tuple(sorted(self._open))
 
     def is_elected_for(self, store_id: int) -> bool:
-        """Return whether replica selection is final for every Region on a store."""
+        """Return whether it is settled, for every Region on a store, which replica to back up.
+
+        That requires a Raft quorum (unless `allow_minority` is set), and that no store has
+        committed log entries of those Regions left to apply.
+        """
         held = {
             replica_status.region_id
             for replica_status in self.states[self.number_of(store_id)].replica_statuses

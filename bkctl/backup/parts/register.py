@@ -41,9 +41,13 @@ writes up to a time.
 
 
 class Joined(Struct, frozen=True):
-    """The result of registering a store in a `--part` backup.
+    """The result of registering a store in a multi-machine backup (`--part`).
 
-    It holds the backup's final scope, and the Region replicas that are selected so far.
+    - `scope`: the backup's final time range and key range.
+    - `base`: the earlier backup that an incremental backup continues from.
+    - `folder`: the directory through which the stores coordinate.
+    - `state`: the Raft state that this store recorded.
+    - `quorum`: the states of all stores so far, which determine the replicas to back up.
     """
 
     scope: Scope
@@ -56,8 +60,12 @@ class Joined(Struct, frozen=True):
 class Joining:
     """A callback that registers a store in a `--part` backup and selects its Region replicas.
 
-    It is called once the store snapshot and the Raft log are open. The locks that it takes are
-    released when `held` closes. `start_time` is a time before the snapshot, in Unix seconds.
+    In such a backup, each store is backed up on its own machine, and the stores agree through files
+    on which replica of each Region to read. The callback is called once the store snapshot and the
+    Raft log are open.
+
+    - `start_time`: a time before the snapshot was taken, in Unix seconds.
+    - `held`: an ExitStack that releases the store's lock in the backup when it closes.
     """
 
     def __init__(
@@ -111,11 +119,11 @@ class Joining:
         candidate.finish()
 
     def joined(self, api_version: int) -> Joined:
-        """Return the scope, base backup and selected replicas with which the store joined the
-        backup.
+        """Return the outcome of registering this store in the multi-machine backup.
 
-        If the store's configured `api_version` differs from the recorded one, its state is recorded
-        again.
+        The outcome holds the time and key range, the base backup and the selected replicas. If the
+        store's configured `api_version` differs from the one in its state file, that file is
+        rewritten.
         """
         assert self._joined is not None
         assert self._quorum is not None
@@ -198,7 +206,7 @@ def _refuse_sealed(folder: PartsFolder) -> None:
     if folder.backup_dir.is_complete():
         raise UsageError(
             f"{folder.backup_dir.where} is already sealed; start a new backup with a different "
-            "--name"
+            "--name, because no store can be added after bkctl seal has finalized a backup"
         )
 
 
@@ -248,8 +256,9 @@ class _StateFiles:
         return self.folder.signature(self.store_id)
 
     def record(self, state: PartState) -> None:
-        """Write this store's state; raise UsageError if it is older than the
-        one recorded before.
+        """Save this store's Raft state for the other stores of the backup to read.
+
+        Raise UsageError if the state is older than the one that this store saved before.
         """
         if self._before is not None:
             refuse_older_copy(self._before, state, self.folder)

@@ -35,13 +35,15 @@ class PartStateStore(Protocol):
     """An interface through which the stores of a `--part` backup exchange their Raft states."""
 
     def others(self) -> Sequence[PartState]:
-        """Return the states that the other stores have recorded."""
+        """Return the Raft states that the backup's other stores have recorded so far."""
 
     def others_signature(self) -> object:
-        """Return a value that changes when another store's state changes."""
+        """Return a cheap value to poll, which changes when another store
+        records a new Raft state.
+        """
 
     def record(self, state: PartState) -> None:
-        """Record this store's state, replacing the previous one."""
+        """Save this store's Raft state for the other stores to read, replacing the previous one."""
 
 
 def run_replica_selection(
@@ -96,8 +98,9 @@ class Waiting:
 
     @property
     def is_long(self) -> bool:
-        """Whether the backup has waited long enough for the stores that no Raft
-        quorum depends on.
+        """Whether the short grace period for stores that have not joined the backup has expired.
+
+        After that period, the backup waits only for stores that a Raft quorum depends on.
         """
         return self._timeout is None or self._timeout.clock() >= self._grace_until
 

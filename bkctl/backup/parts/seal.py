@@ -141,7 +141,11 @@ class _Sealing:
         return SealOutcome(self._publish(report, gathered, quorum, lock), ())
 
     def _states(self) -> list[PartState]:
-        """Return all readable store states, and record an error for each invalid one."""
+        """Read the Raft state that each store recorded in this backup, and return the readable
+        ones.
+
+        A state that is corrupt or does not match the backup adds an error that prevents finalizing.
+        """
         found: list[PartState] = []
         store_ids = self._folder.store_ids("state")
         if not store_ids:
@@ -167,7 +171,11 @@ class _Sealing:
         return found
 
     def _problem(self, state: PartState, before: list[PartState]) -> str:
-        """Return the reason why a store's state does not match the backup, or "" if it matches."""
+        """Return why a store's `--part` backup cannot be combined with the others, or "" if it can.
+
+        `state` is the state that the store recorded, and `before` are those of the stores already
+        checked.
+        """
         settings = self._settings
         if state.settings != settings.digest:
             return "it was backed up with different options or for a different time range"
@@ -348,9 +356,12 @@ class _Sealing:
     def _recovery_points_of_store(
         self, state: PartState, own: KeySet
     ) -> Iterator[tuple[int, KeySet]]:
-        """Yield (recovery point, keys) pairs from a store's report, limited to the keys in `own`.
+        """Yield the timestamps up to which one store's backup has no missing writes, with their
+        keys.
 
-        Keys that the report omits get the recovery point 0, which means that nothing is guaranteed.
+        The timestamps come from the store's report. Only `own`, the keys taken from this store, are
+        included. Keys that the report omits get the timestamp 0, which means that nothing is
+        guaranteed.
         """
         report = self._folder.read_report(state.store_id) if own else None
         by_time: dict[int, list[KeyRange]] = {}
@@ -458,11 +469,17 @@ def build_part_command(
 
 
 def run_again(state: PartState, settings: Mapping[str, object], url: str, name: str) -> str:
-    """Return the host and command for repeating the backup of a store with a recorded state."""
+    """Return an instruction for the user to repeat a store's `bkctl backup --part` command.
+
+    It names the host and data directory that the store recorded in `state`.
+    """
     command = build_part_command(settings, url, name, state.db or _PLACE)
     return f"on {state.host or 'its machine'} (store {state.store_id}): {command}"
 
 
 def run_first(store_id: int, settings: Mapping[str, object], url: str, name: str) -> str:
-    """Return the command for backing up a store that has no recorded state."""
+    """Return an instruction for the user to run `bkctl backup --part` for a missing store.
+
+    The store's data directory is unknown, so the command has a placeholder for it.
+    """
     return f"on the machine of store {store_id}: {build_part_command(settings, url, name)}"

@@ -21,10 +21,11 @@ _Text = Annotated[str, Meta(max_length=1024)]
 
 
 class PartSettings(Struct, frozen=True):
-    """The settings that all stores of a `--part` backup must share.
+    """The settings that all stores of a multi-machine backup (`--part`) must share.
 
-    `all` is the complete mapping of settings as it was recorded. Keys are raw user keys. `family`
-    is the column family of a RawKV backup, and is otherwise empty.
+    - `start_key`, `end_key`: the key range to back up, as unencoded user keys.
+    - `family`: the column family of a RawKV backup, and otherwise empty.
+    - `all`: the complete mapping of settings, as the first store recorded it.
     """
 
     cluster_id: Count
@@ -98,7 +99,13 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
 def _parse(settings: dict[str, Any]) -> PartSettings:
     found = convert({**settings, "all": settings}, PartSettings)
     if max(len(found.start_key), len(found.end_key)) > _MAX_KEY:
-        raise ValueError("the backup's start key or end key is too long")
+        raise ValueError(
+            "the recorded backup settings are corrupt: the backup's start key or end key is "
+            "too long"
+        )
     if found.start_ts > found.end_ts or b"" < found.end_key <= found.start_key:
-        raise ValueError("the backup's time range or key range is empty")
+        raise ValueError(
+            "the recorded backup settings are corrupt: the backup's time range or key range "
+            "is empty"
+        )
     return found

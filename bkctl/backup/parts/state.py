@@ -45,12 +45,14 @@ AsOf = tuple[int, ...]
 
 
 class PartState(Struct, frozen=True):
-    """The Raft state of a store's Region replicas, which a `--part` backup records for other
-    stores.
+    """The Raft state of one store's Region replicas, as recorded in a `--part` backup.
 
-    `pinned_ms` is the time of the store snapshot in Unix milliseconds, by the clock of `host`.
-    `decided` lists the Regions whose entire Raft log is known to be committed. It maps each Region
-    ID to the configuration version (conf_ver) for which this holds.
+    The stores of the backup compare these states to agree on which replica of each Region to read.
+
+    - `decided`: the Regions whose entire Raft log is known to be committed. It maps each
+      Region ID to the configuration version (conf_ver) for which this holds.
+    - `pinned_ms`: the time of the store snapshot in Unix milliseconds, by the clock of `host`.
+    - `settings`: a digest of the backup settings that the store used.
     """
 
     ident: StoreIdent
@@ -137,7 +139,9 @@ class _Region(ReplicaStatus, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if max(len(self.start_key), len(self.end_key)) > _MAX_KEY:
-            raise ValueError("a region's start key or end key is too long")
+            raise ValueError(
+                "a region's start key or end key is too long, so the store's state file is corrupt"
+            )
 
 
 class _StateDocument(Struct, frozen=True):
@@ -185,7 +189,8 @@ def read_state(stored: StoredObject, where: str) -> PartState:
     document = read_struct(body, _StateDocument, where, stored.size, shape=_shaped)
     if document.format != _FORMAT:
         raise CorruptionError(
-            f"{where}: unknown state file format {document.format}; use a newer bkctl"
+            f"{where}: unknown state file format {document.format}; use a newer bkctl, because "
+            "this version cannot read the file that bkctl backup --part wrote for the store"
         )
     if document.api_version not in API_NAMES:
         raise CorruptionError(
@@ -259,5 +264,8 @@ def _numbers(entry: dict[str, object], name: str) -> list[int | list[int]]:
 
 def _number(digits: str) -> int:
     if not (digits.isascii() and digits.isdecimal()) or int(digits) >= 1 << 64:
-        raise FieldError(f"{digits[:30]!a} is not an unsigned 64-bit integer")
+        raise FieldError(
+            f"{digits[:30]!a} is not an unsigned 64-bit integer, as the state file requires "
+            "in a region's peers and merge target"
+        )
     return int(digits)

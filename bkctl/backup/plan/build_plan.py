@@ -246,10 +246,10 @@ def _joined(plan: Plan, parts: list[Plan]) -> Plan:
 def find_refused(
     plan: Plan, regions: Regions, stores: Stores, store_id: int | None
 ) -> list[Mismatch]:
-    """Return the planned ranges that must not be read, each once with its reason.
+    """Return the planned key ranges that are unsafe to read, each once with its reason.
 
-    A range is refused if the store's Region metadata contradicts the Region map, if its Raft log
-    cannot be applied, or if its Region has no quorum.
+    A range is unsafe if the store's Region metadata contradicts the Region map, if its Raft log
+    cannot be applied, or if its Region has no Raft quorum.
     """
     if regions.chosen is not None:
         refused = regions.chosen.refused

@@ -191,7 +191,10 @@ def lost_settings(lost: Iterable[UncoveredKeys]) -> dict[str, object]:
 
 
 def hide(lost: Iterable[Span], scope: Scope, source: OpenStore) -> Path:
-    """Write the data key ranges that workers must skip to a file, and return its path."""
+    """Write the key ranges `lost` to corruption to a file, so that workers skip them.
+
+    Return the path of the file, which is added to the store snapshot `source`.
+    """
     from bkctl.store.scan.excluded_keys import HiddenKeys
 
     return source.add_file("hidden", HiddenKeys(lost, scope.families).write())

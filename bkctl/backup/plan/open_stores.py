@@ -20,10 +20,12 @@ class RenewableStores:
     snapshots with newer ones.
     """
 
-    def __init__(self, open_them: Callable[[], Stores]) -> None:
-        """Open the stores by calling `open_them`, whose errors propagate."""
-        self._open_them = open_them
-        self.stores = open_them()
+    def __init__(self, open_stores: Callable[[], Stores]) -> None:
+        """Open the TiKV stores by calling `open_stores`, which is called again
+        for new snapshots.
+        """
+        self._open_stores = open_stores
+        self.stores = open_stores()
 
     def __enter__(self) -> Self:
         return self
@@ -42,7 +44,7 @@ class RenewableStores:
             return False
         idents = [source.ident for source in self.stores.sources]
         self.stores.close()
-        self.stores = self._open_them()
+        self.stores = self._open_stores()
         if [source.ident for source in self.stores.sources] != idents:
             raise SourceError(
                 f"{self.stores.path}: the directory now holds a different store than when the "

@@ -35,10 +35,13 @@ _SHOWN = 5
 
 
 class PlanInput(Struct, frozen=True):
-    """The input for planning: a range of raw user keys, and the function that loads the Region map.
+    """The inputs needed to turn a cluster's Regions into the key ranges of a backup.
 
-    `store_id` is None if unknown. `asks_pd` means that `load` queries PD on each call and may
-    return newer data; `pause` sleeps for a number of seconds between attempts.
+    - `load`: loads the Region map.
+    - `window`: the start and end user keys to back up.
+    - `store_id`: the ID of the store to back up, or None if unknown.
+    - `asks_pd`: whether `load` queries PD on each call, and so may return newer data.
+    - `pause`: sleeps for a number of seconds between planning attempts.
     """
 
     load: RegionMapLoader
@@ -56,7 +59,10 @@ def build_plan_input(
     store_id: int,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> PlanInput:
-    """Build the planning input for a backup of `scope`; `store_id` is 0 if unknown."""
+    """Collect the inputs for planning a backup's key ranges, such as the Region map loader.
+
+    `scope` holds the key range to back up. `store_id` is 0 if the store's ID is unknown.
+    """
     return PlanInput(
         request.load_regions,
         (scope.start_key, scope.end_key),
@@ -68,9 +74,11 @@ def build_plan_input(
 
 
 def plan_and_check(opened: RenewableStores, wanted: PlanInput) -> CheckedPlan:
-    """Return a plan checked against the stores, rebuilding it while the Region map is outdated.
+    """Plan a backup's key ranges, and check them against the stores' own Region metadata.
 
-    Errors of the Region map loader and of opening the stores propagate.
+    If Regions have changed since the Region map was loaded, plan again, up to `MAX_AGAIN` times.
+    Return the plan with the ranges that still fail the check. Errors from loading the Region map or
+    opening the stores propagate.
     """
     found = _plan(_regions_of(opened.stores, wanted), opened.stores, wanted)
     if found.regions.region_map.origin != "pd":

@@ -62,7 +62,10 @@ class RangeFiles:
         return self._saved_bytes + self._writer.total_bytes
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append a batch whose keys follow those already written."""
+        """Write a batch of MVCC entries, whose keys must follow those already written.
+
+        `long_values` supplies the values that are stored in the default CF.
+        """
         if self._writer.need_split_keys():
             self._cut_full(batch.first_key)
         if not self._task.by_table:

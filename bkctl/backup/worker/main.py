@@ -80,12 +80,18 @@ class _Opened:
         return self._databases[view], self._storage, self._saver
 
     def base(self) -> BaseChain:
-        """Return the base backup chain of the task last passed to `get`."""
+        """Return the earlier backups with which the current incremental backup compares its data.
+
+        `get` must be called first, to select the current backup.
+        """
         assert self._base is not None
         return self._base
 
     def decider(self, task: BackupTask) -> LockDecider | None:
-        """Return the lock resolver for the task, or None if the task does not resolve locks."""
+        """Return an object that resolves transaction locks from the status in the store snapshots.
+
+        Return None if lock resolution is disabled in the backup's settings, `task`.
+        """
         if not task.decides_locks:
             return None
 
@@ -227,7 +233,7 @@ class JobRun:
         self._saving: deque[tuple[list[_Scanned], PendingRanges]] = deque()
 
     def run(self) -> None:
-        """Scan all ranges, or stop early if the job is cancelled."""
+        """Scan and write each key range of this job, stopping early if the backup is cancelled."""
         try:
             for place in range(len(self._numbered)):
                 if self._cancelled():
@@ -385,5 +391,8 @@ def begin_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> JobRu
 
 
 def run_job(job: RangeJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Run a job, and wait until all of its files are saved."""
+    """Back up a batch of key ranges, and wait until all of their files are saved.
+
+    `emit` receives the progress events and the result of each range.
+    """
     begin_job(job, emit, cancelled).wait()

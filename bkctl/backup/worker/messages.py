@@ -32,11 +32,12 @@ DEFAULT_SST_MAX_SIZE = 144 << 20
 
 
 class StoreSnapshotRef(Struct, frozen=True):
-    """The information that a worker process needs to open a store snapshot.
+    """The information that a worker process needs to open a snapshot of a TiKV store.
 
-    `db_dir` is the RocksDB directory to scan, and `source` is the store's path for messages.
-    Transaction status is looked up in the snapshot `deciding_dir`, which includes all SST files.
-    `place` identifies the remote agent if the snapshot is on another machine.
+    - `db_dir`: the RocksDB directory to scan, which may omit SST files without changes.
+    - `source`: the store's original path, for messages.
+    - `deciding_dir`: a snapshot with all SST files, in which transaction status is looked up.
+    - `place`: the ID of the remote process that holds the snapshot, or empty if it is local.
     """
 
     db_dir: Path
@@ -67,7 +68,10 @@ class RangeOutput(Protocol):
         """The uncompressed bytes written so far, across all files."""
 
     def write(self, batch: EntryBatch, long_values: LongValues) -> None:
-        """Append a batch whose keys follow those already written."""
+        """Write a batch of MVCC entries, whose keys must follow those already written.
+
+        `long_values` supplies the values that are stored in the default CF.
+        """
 
     def finish(self) -> list[PendingFile]:
         """Save the last file, and return all files, which may still be uploading."""
@@ -80,23 +84,26 @@ class RangeOutput(Protocol):
 
 
 class BackupTask(Struct, frozen=True):
-    """The settings that all ranges of a backup share; timestamps are TSOs, and sizes are bytes.
+    """The settings that worker processes use for every key range of one backup.
 
-    Each range is read from the store snapshot in `views` that its index selects. `family` is the
-    column family in raw mode, and `api_version` determines the RawKV encoding. Files are written in
-    `staging` and saved under `name`/. Checkpoints go to the backup's subdirectory `records`.
+    Timestamps are TSOs, and sizes are bytes.
 
-    With `decides_locks`, a lock does not block if the snapshots show its transaction's outcome.
-    `routes` (`bkctl.backup.worker.key_routes`) are set if the cluster is offline, so that every
-    outcome can be inferred.
-
-    `cipher` encrypts the files; without it, `staging_cipher` encrypts them only while they are in
-    `staging`. `writer` is included in file names to keep those of different machines distinct. With
-    `by_table`, each file holds the rows or one index of a single table, as br requires.
-
-    `hidden` is a file of keys to skip (`bkctl.store.scan.excluded_keys`). `base` names the backups,
-    oldest first, that ranges are compared with. `has_free_core` is true if there are fewer workers
-    than CPU cores.
+    - `views`: the store snapshots. Each key range has the index of the one to read.
+    - `family`: the column family of a RawKV backup.
+    - `name`: the backup's directory in the storage.
+    - `staging`: the local directory in which files are written before they are saved.
+    - `decides_locks`: whether to resolve a transaction lock if the snapshots show its outcome.
+    - `routes`: a file that maps keys to stores (`bkctl.backup.worker.key_routes`). It is set
+      if the cluster is offline, so that every transaction's outcome can be inferred.
+    - `cipher`: encrypts the files.
+    - `api_version`: determines the RawKV encoding.
+    - `staging_cipher`: without `cipher`, encrypts the files only while they are in `staging`.
+    - `records`: the backup's subdirectory for checkpoints.
+    - `writer`: a number in file names that keeps those of different machines distinct.
+    - `by_table`: whether each file holds the rows or one index of one table, as br requires.
+    - `hidden`: a file of keys to skip (`bkctl.store.scan.excluded_keys`).
+    - `base`: the names of the earlier backups, oldest first, with which ranges are compared.
+    - `has_free_core`: whether there are fewer workers than CPU cores.
     """
 
     views: tuple[StoreSnapshotRef, ...]
@@ -198,7 +205,7 @@ class RangeJob(Struct, frozen=True):
 
 
 class RangeStarted(Struct, frozen=True):
-    """The event that a worker has started a range."""
+    """A worker's report that it has started to scan the key range identified by `number`."""
 
     number: int
 

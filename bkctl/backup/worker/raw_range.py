@@ -54,10 +54,11 @@ def backup_raw(
     advance: Advance,
     open_base: Callable[[], ChainRecords],
 ) -> tuple[list[PendingFile], int]:
-    """Write a RawKV range to files, and return them with the newest version timestamp seen.
+    """Back up a RawKV key range, and return its SST files and the newest timestamp seen.
 
     The files cover the range without gaps; an empty range has none. The timestamp is 0 for data
-    without timestamps. `open_base` returns the base backup's records for comparison.
+    without timestamps. `open_base` returns the base backup's records for comparison. `advance` is a
+    progress callback, which raises to cancel the scan.
 
     Raise CorruptionError, StorageError, or any error of `advance`.
     """

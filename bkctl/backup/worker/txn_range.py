@@ -65,7 +65,7 @@ class BaseChain:
         return self._records
 
     def close(self) -> None:
-        """Close all files."""
+        """Close the open SST files of the earlier backups."""
         if self._records is not None:
             self._records.close()
 
@@ -106,10 +106,15 @@ class Ranges:
         decider: Decider | None = None,
         decided: list[DecidedLock] | None = None,
     ) -> list[PendingFile]:
-        """Back up one range and return its files, which may still be uploading.
+        """Back up the key range at index `place`, and return its files, which may still be
+        uploading.
 
-        Locks that `decider` can resolve do not block the range; they are added to `decided`. A
-        range without visible data has no files. Otherwise the files cover it and do not overlap.
+        A range without visible data has no files. Otherwise the files cover it and do not overlap.
+
+        - `advance`: a progress callback, which raises to cancel the scan.
+        - `decider`: looks up the outcome of a lock's transaction. Locks that it resolves do not
+          block the range.
+        - `decided`: an output list that receives the resolved locks.
 
         Raise KeyIsLockedError, CorruptionError, StorageError, or any error of `advance`.
         """
@@ -174,19 +179,21 @@ class Ranges:
         bounds = brange.data_start_key, brange.data_end_key
         if not brange.content or database.scan("lock", *bounds).take(1):
             return False
-        known, holders = brange.content[:KEY_SUM_SIZE], brange.content[KEY_SUM_SIZE:]
-        if holders and holders == fingerprint_range_files(database, "write", *bounds):
+        base_digest, base_fingerprint = brange.content[:KEY_SUM_SIZE], brange.content[KEY_SUM_SIZE:]
+        if base_fingerprint and base_fingerprint == fingerprint_range_files(
+            database, "write", *bounds
+        ):
             return True
         scanner = EntryScanner(database, *bounds, 0, task.end_ts, deletes_after=task.start_ts)
-        shown = KeySum(task.content_key)
+        visible_keys = KeySum(task.content_key)
         for keys, _ in scanner.shown():
             advance(0, 0)
             if (decode_timestamps(keys) > np.uint64(task.start_ts)).any():
                 return False
-            shown.add(keys)
+            visible_keys.add(keys)
         self.newest_ts = max(self.newest_ts, scanner.newest_ts)
-        self.content = shown.digest() + self._holders(database, scanner, brange)
-        return shown.digest() == known
+        self.content = visible_keys.digest() + self._holders(database, scanner, brange)
+        return visible_keys.digest() == base_digest
 
     def _holders(self, database: Database, scanner: EntryScanner, brange: BackupRange) -> bytes:
         """Return a fingerprint of the write CF SST files that hold a key range.
@@ -210,18 +217,18 @@ class Ranges:
     ) -> list[PendingFile]:
         """Write the scanner's entries for one range to `files`, and return the saved files."""
         self.content = b""
-        shows_all = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
-        shown = KeySum(self._task.content_key)
+        scans_all_keys = self._task.sums_keys and (not self._task.start_ts or brange.takes_all)
+        visible_keys = KeySum(self._task.content_key)
         try:
             while (batch := scanner.scan_entries(files.room, brange.data_end_key)) is not None:
                 advance(files.total_kvs, files.total_bytes)
-                if shows_all:
-                    batch.add_keys_to(shown)
+                if scans_all_keys:
+                    batch.add_keys_to(visible_keys)
                 files.write(batch, scanner.long_values)
                 # Free the batch before the next one is read.
                 del batch
-            if shows_all:
-                self.content = shown.digest() + self._holders(database, scanner, brange)
+            if scans_all_keys:
+                self.content = visible_keys.digest() + self._holders(database, scanner, brange)
             elif isinstance(scanner, ChangedScanner):
                 digest = scanner.shown_keys.digest()
                 self.content = digest + self._holders(database, scanner, brange)
@@ -264,7 +271,7 @@ class Ranges:
 
 
 def _is_next(brange: BackupRange, other: BackupRange) -> bool:
-    """Return whether `other` starts where `brange` ends and is read in the same way."""
+    """Return whether key range `other` directly follows `brange` and can share its scan."""
     return (brange.data_end_key, brange.view, brange.takes_all, brange.is_compared) == (
         other.data_start_key,
         other.view,

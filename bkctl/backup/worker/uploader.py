@@ -91,9 +91,10 @@ class Saver:
     ) -> None:
         """Create the uploader and its threads.
 
-        `bucket` rate-limits files as they are written, for storages that save a file by renaming
-        it. With `staging_cipher`, files arrive encrypted with that cipher and are saved in
-        plaintext.
+        - `bucket`: a token bucket that limits the write rate, for storages that save a file by
+          renaming it rather than by uploading it.
+        - `staging_cipher`: if set, local files are encrypted with this cipher, and are decrypted
+          when they are saved.
         """
         self._storage, self._staging_cipher = storage, staging_cipher
         self._folder = folder
