@@ -24,7 +24,13 @@ from bkctl.backup.dispatch.resolve_locks import AskCluster, resolve_locks
 from bkctl.backup.dispatch.split_ranges import Sizes, balance
 from bkctl.backup.incremental.content_digests import cut_by_contents, cut_by_sums
 from bkctl.backup.model.context import Claimed, Job, ReadPlan, RunContext
-from bkctl.backup.model.range_progress import Span, by_view, keys_span, span_of, subtract_spans
+from bkctl.backup.model.range_progress import (
+    Span,
+    group_by_store,
+    keys_span,
+    span_of,
+    subtract_spans,
+)
 from bkctl.backup.plan.build_plan import plan_reads
 from bkctl.backup.plan.damaged_store import SUFFIX, hide, retry_without_corrupt_keys
 from bkctl.backup.plan.open_stores import RenewableStores, open_request
@@ -55,7 +61,7 @@ def run_plan(
 ) -> RunResult:
     """Back up the planned key ranges that remain, and return the files written and the failures.
 
-    The worker processes are told to exit afterwards.
+    The worker processes are asked to exit afterwards.
 
     - `read`: the key ranges to back up, and the store snapshots to read them from.
     - `claimed`: the backup directory, with the checkpoints of ranges that an interrupted
@@ -340,7 +346,7 @@ def _balance_ranges(
     """
     found: list[BackupRange] = []
     request = job.request
-    for view, own in enumerate(by_view(ranges, len(read.reads))):
+    for view, own in enumerate(group_by_store(ranges, len(read.reads))):
         if job.base.contents:
             own = list(cut_by_contents(own, job.base.contents))
         elif job.base.sums:

@@ -291,14 +291,14 @@ def find_start(
     backup.
     """
     if not request.incremental:
-        return _base_of_window(request, scope.start_ts, subject, storage, notify)
+        return _find_base_at_start_ts(request, scope.start_ts, subject, storage, notify)
     empty_digest = None
     if scope.has_plain_keys:
         empty_digest = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
     return find_base(storage, subject, scope.end_ts, request.full_every, empty_digest)
 
 
-def _base_of_window(
+def _find_base_at_start_ts(
     request: BackupRequest,
     start_ts: int,
     subject: BackupIdentity,

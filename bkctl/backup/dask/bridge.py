@@ -215,20 +215,20 @@ def cancel(lease_key: str, dask_worker: Any) -> None:
     `lease_key` is the key of the Dask task that started the subprocess. This is called through
     Dask's `Client.run`.
     """
-    for agent in _agents_of([lease_key], dask_worker):
+    for agent in _find_agents([lease_key], dask_worker):
         agent.cancel()
 
 
 async def close(lease_keys: Sequence[str], dask_worker: Any) -> None:
     """Stop agents and wait for them to exit; called through `Client.run`."""
-    agents = _agents_of(lease_keys, dask_worker)
+    agents = _find_agents(lease_keys, dask_worker)
     for agent in agents:
         agent.close()
     for agent in agents:
         await asyncio.get_running_loop().run_in_executor(None, agent.wait)
 
 
-def _agents_of(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess]:
+def _find_agents(lease_keys: Sequence[str], dask_worker: Any) -> list[AgentProcess]:
     leases = [dask_worker.data[key] for key in lease_keys if key in dask_worker.data]
     return [lease.agent for lease in leases if lease.agent is not None]
 

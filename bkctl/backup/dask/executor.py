@@ -105,7 +105,7 @@ class DaskExecutor:
         """
         for own in self._readers:
             if not own.first.is_live:
-                self._recruit(own)
+                self._start_extra_agents(own)
         self._rate_share = max(1, sum(len(own.agents) + len(own.joining) for own in self._readers))
         return max(1, min(sum(own.slots for own in self._readers), parts))
 
@@ -201,7 +201,7 @@ class DaskExecutor:
             stores.close()
         self._readers = stores.readers
         for own in self._readers:
-            self._enlist(own, own.first.agent)
+            self._register_agent(own, own.first.agent)
         return stores
 
     # Running.
@@ -274,11 +274,11 @@ class DaskExecutor:
                 if error := joining.exception():
                     own.trouble = str(error)
                 else:
-                    self._enlist(own, joining.result())
+                    self._register_agent(own, joining.result())
             if own.without_agent_since is None:
                 continue
             if self._stopped_at is None and self.busy:
-                self._recruit(own)
+                self._start_extra_agents(own)
             if not own.joining and now - own.without_agent_since >= self._grace:
                 why = self._no_worker_message(own)
                 while own.waiting:
@@ -308,7 +308,7 @@ class DaskExecutor:
         sent.future.cancel()
         events.append(JobLost(sent.agent.first_worker, sent.job, why, Again.ALL))
 
-    def _recruit(self, own: Readers) -> None:
+    def _start_extra_agents(self, own: Readers) -> None:
         """Start a reader process for one store on each untried Dask worker that can access the
         store.
         """
@@ -316,10 +316,10 @@ class DaskExecutor:
             if own.store.id in worker.slots and worker.address not in own.tried:
                 own.tried.add(worker.address)
                 own.joining[worker.address] = run_in_daemon_thread(
-                    partial(self._follow, own, worker)
+                    partial(self._start_matching_agent, own, worker)
                 )
 
-    def _follow(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
+    def _start_matching_agent(self, own: Readers, worker: DaskWorker) -> RemoteAgent:
         """Start a further process that reads a store on `worker`, and return its handle.
 
         Its snapshot must have the same data as the snapshot from which the backup was planned. This
@@ -332,7 +332,7 @@ class DaskExecutor:
         source = open_source(self._scheduler, worker, own.store, own.options, is_over, follows=own)
         return source.agent
 
-    def _enlist(self, own: Readers, agent: RemoteAgent) -> None:
+    def _register_agent(self, own: Readers, agent: RemoteAgent) -> None:
         own.agents.append(agent)
         own.tried.add(agent.worker.address)
         own.without_agent_since = None

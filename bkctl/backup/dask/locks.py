@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from bkctl.backup.dask.remote import RemoteSource
-from bkctl.backup.model.range_progress import by_view, span_of
+from bkctl.backup.model.range_progress import group_by_store, span_of
 from bkctl.backup.worker.key_routes import Routes
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.mvcc.format.lock import DecidedLock, parse_lock
@@ -25,14 +25,14 @@ class RemoteLockDecisions:
     The locks are grouped by store index and sorted by key.
     """
 
-    def __init__(self, by_view: Sequence[Sequence[DecidedLock]]) -> None:
-        self._by_view = by_view
+    def __init__(self, locks_by_store: Sequence[Sequence[DecidedLock]]) -> None:
+        self._locks_by_store = locks_by_store
 
     def within(self, ranges: Iterable[BackupRange]) -> tuple[DecidedLock, ...]:
         """Return the resolved locks whose keys are within `ranges`."""
         found: list[DecidedLock] = []
         for brange in ranges:
-            own, end = self._by_view[brange.view], brange.raw_end_key
+            own, end = self._locks_by_store[brange.view], brange.raw_end_key
             first = bisect_left(own, brange.raw_start_key, key=lambda lock: lock.key)
             last = bisect_left(own, end, key=lambda lock: lock.key) if end else len(own)
             found += own[first:last]
@@ -52,7 +52,7 @@ def decide_locks(
     """
     decider = LockDecider(lambda: sources, None if routes is None else _home(routes, sources))
     decided: list[list[DecidedLock]] = []
-    for source, own in zip(sources, by_view(ranges, len(sources)), strict=True):
+    for source, own in zip(sources, group_by_store(ranges, len(sources)), strict=True):
         locks = source.blocking_locks(list(map(span_of, own)), end_ts) if own else []
         found = (decider.decide(decode_data_key(key), parse_lock(value)) for key, value in locks)
         decided.append(sorted(filter(None, found), key=lambda lock: lock.key))

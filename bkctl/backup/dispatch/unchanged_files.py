@@ -73,8 +73,8 @@ def find_changes(
                 changed.append(file)
             elif properties.hides_nothing:
                 unread.append(file)
-    written = _keys_of(changed)
-    locked = _keys_of(file for file in files if file.family == _LOCK)
+    written = _union_of_key_ranges(changed)
+    locked = _union_of_key_ranges(file for file in files if file.family == _LOCK)
     read: list[BackupRange] = []
     skipped: list[Skipped] = []
     unchanged: list[BackupRange] = []
@@ -171,7 +171,7 @@ def _read_properties(source: Source, file: LiveFile) -> _Properties | None:
     return _Properties(min_ts, max_ts, hides_nothing)
 
 
-def _keys_of(files: Iterable[LiveFile]) -> KeySet:
+def _union_of_key_ranges(files: Iterable[LiveFile]) -> KeySet:
     """Return the union of the files' data key ranges."""
     return KeySet.of(map(_file_key_range, files))
 

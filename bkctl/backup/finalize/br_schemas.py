@@ -41,7 +41,7 @@ from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefi
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_SHOWN = 5
+_MAX_LISTED = 5
 
 
 def is_for_tables(kind: str, api_version: int, covered: Iterable[CoveredKeys]) -> bool:
@@ -114,10 +114,10 @@ def _notes(meta: BackupMeta, missing: Sequence[str], wanted: TableFilter | None)
     if wanted is not None:
         notes.append(f"limited to tables that fit {' '.join(wanted.texts)}")
     elif missing:
-        shown = ", ".join(missing[:_SHOWN])
-        more = f" and {len(missing) - _SHOWN:,} more" if len(missing) > _SHOWN else ""
+        names = ", ".join(missing[:_MAX_LISTED])
+        more = f" and {len(missing) - _MAX_LISTED:,} more" if len(missing) > _MAX_LISTED else ""
         notes.append(
-            f"br will not restore tables whose data is not fully in this backup: {shown}{more}"
+            f"br will not restore tables whose data is not fully in this backup: {names}{more}"
         )
     if meta.tables is not None and not meta.tables.new_collations:
         notes.append(
@@ -208,7 +208,7 @@ class _SchemaCollector:
         """
         self._schemas.read_counters()
         listed = self._meta_writer.open(SCHEMAS)
-        shown: set[str] = set()
+        table_file_names: set[str] = set()
         # Empty databases stay in backupmeta itself: not every br version reads them, and `list`
         # must be able to report that.
         bare: list[bytes] = []
@@ -218,12 +218,12 @@ class _SchemaCollector:
                 listed.add(encoded)
             else:
                 bare.append(encoded)
-            shown.update(file.name for file in files)
+            table_file_names.update(file.name for file in files)
         listed.close()
         if self.missing and not (listed.left or listed.objects or bare):
             return None
-        inside = [file for file in self._files if file.name in shown]
-        beside = [file for file in self._files if file.name not in shown]
+        inside = [file for file in self._files if file.name in table_file_names]
+        beside = [file for file in self._files if file.name not in table_file_names]
         return TableNotes(
             schemas=(*bare, *listed.left),
             schema_objects=tuple(listed.objects),
@@ -252,7 +252,7 @@ class _SchemaCollector:
                 if not all(map(self._covers, table.physical_ids)):
                     self.missing.append(f"{database.name}.{table.name}")
                     continue
-                files = self._files_of(table)
+                files = self._table_files(table)
                 document, option = for_br_restore(self._schemas.table_info_with_counters(table))
                 if option:
                     name = quoted(database.name, table.name)
@@ -274,7 +274,7 @@ class _SchemaCollector:
         """Return whether the backup contains all keys of a table or partition."""
         return self._covered.has(KeyRange(table_prefix(table_id), table_prefix(table_id + 1)))
 
-    def _files_of(self, table: TableInfo) -> list[BackupFile]:
+    def _table_files(self, table: TableInfo) -> list[BackupFile]:
         """Return the files that hold a table's rows and its fully built indexes."""
         indexes = {None, *(index.id for index in table.indexes)}
         return [

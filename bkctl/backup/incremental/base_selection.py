@@ -137,7 +137,7 @@ def find_base(
         )
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
-    return _build_on(storage, catalog, subject, candidates, end_ts, full_every, nothing)
+    return _choose_base(storage, catalog, subject, candidates, end_ts, full_every, nothing)
 
 
 def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
@@ -151,7 +151,7 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
     )
 
 
-def _build_on(
+def _choose_base(
     storage: Storage,
     catalog: Catalog,
     subject: BackupIdentity,
@@ -336,17 +336,18 @@ def _start_order(backup: BackupSummary) -> tuple[str, str]:
 
 def check_gc_safe_point(safe_point: int, start_ts: int, end_ts: int) -> None:
     """Raise UsageError if GC may have removed versions that the backup needs."""
-    shown = f"{safe_point} ({format_ts(safe_point)})"
+    safe_point_text = f"{safe_point} ({format_ts(safe_point)})"
     if start_ts and safe_point > start_ts:
         raise UsageError(
-            f"the GC safe point {shown} is later than the start timestamp {start_ts} "
+            f"the GC safe point {safe_point_text} is later than the start timestamp {start_ts} "
             f"({format_ts(start_ts)}), so GC may have removed deletes since then, and there is no "
             "base backup to compare with. Take a full backup (--start-ts 0)"
         )
     if safe_point > end_ts:
         raise UsageError(
-            f"the GC safe point {shown} is later than --end-ts {end_ts} ({format_ts(end_ts)}), so "
-            "GC may have removed versions that the backup needs. Specify a later --end-ts"
+            f"the GC safe point {safe_point_text} is later than --end-ts {end_ts} "
+            f"({format_ts(end_ts)}), so GC may have removed versions that the backup needs. "
+            "Specify a later --end-ts"
         )
 
 

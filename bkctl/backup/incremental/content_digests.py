@@ -44,7 +44,7 @@ def read_contents(chain: LoadedChain, nothing: bytes) -> tuple[Content, ...]:
             if digest and own == (keys,):
                 found.append(Content(keys, digest))
     found += (Content(keys, nothing) for keys in (coverage.complete_keys - KeySet.of(held)).ranges)
-    return tuple(sorted(found, key=_start_of))
+    return tuple(sorted(found, key=_start_key))
 
 
 def cut_by_contents(
@@ -58,7 +58,7 @@ def cut_by_contents(
     for run in _group_adjacent(ranges):
         at: bytes | None = run[0].start_key
         end = run[-1].end_key
-        for content in contents[bisect_left(contents, run[0].start_key, key=_start_of) :]:
+        for content in contents[bisect_left(contents, run[0].start_key, key=_start_key) :]:
             keys = content.keys
             if end and (not keys.end_key or keys.end_key > end):
                 break
@@ -111,7 +111,7 @@ def _encoded(raw_key: bytes) -> bytes:
     return encode(raw_key) if raw_key else b""
 
 
-def _start_of(content: Content) -> bytes:
+def _start_key(content: Content) -> bytes:
     return content.keys.start_key
 
 

@@ -51,7 +51,7 @@ def compute_coverage(plan: Plan, asked: KeySet, start_ts: int, is_raw: bool) -> 
     uncovered = KeySet.of(_encoded(keys, is_raw) for keys in asked.ranges)
     covered: list[CoveredKeys] = []
     for (range_start_ts, is_compared), ranges in by_read_mode.items():
-        keys = _keys_of(ranges)
+        keys = _to_key_set(ranges)
         uncovered = uncovered - keys
         covered += (
             CoveredKeys(_raw(each, is_raw), range_start_ts, is_compared=is_compared)
@@ -168,7 +168,7 @@ def _with_nearby_keys(
         yield brange, own, KeySet(tuple(known[first:stop]))
 
 
-def _keys_of(ranges: Iterable[BackupRange]) -> KeySet:
+def _to_key_set(ranges: Iterable[BackupRange]) -> KeySet:
     return KeySet.of(KeyRange(brange.start_key, brange.end_key) for brange in ranges)
 
 

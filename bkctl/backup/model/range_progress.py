@@ -38,7 +38,7 @@ def keys_span(keys: KeyRange, is_raw: bool) -> Span:
     return to_data_bounds(keys.start_key, keys.end_key, is_raw)
 
 
-def by_view(ranges: Iterable[BackupRange], stores: int) -> list[list[BackupRange]]:
+def group_by_store(ranges: Iterable[BackupRange], stores: int) -> list[list[BackupRange]]:
     """Group ranges by the index of the store they are read from, preserving their order."""
     own: list[list[BackupRange]] = [[] for _ in range(stores)]
     for brange in ranges:

@@ -13,9 +13,9 @@ from bkctl.backup.dispatch.dispatcher import RunResult
 from bkctl.backup.finalize.resume import filter_valid_checkpoints
 from bkctl.backup.model.range_progress import (
     Span,
-    by_view,
     find_containing_range,
     finished_span,
+    group_by_store,
     span_of,
     subtract_spans,
 )
@@ -64,7 +64,9 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
     wanted = [brange for brange in plan.ranges if brange.region.id not in chosen.refused]
     result, left, notes = RunResult(), list[BackupRange](), list[PartNote]()
     unchanged = list[BackupRange]()
-    for state, ranges in zip(quorum.states, by_view(wanted, len(quorum.states)), strict=True):
+    for state, ranges in zip(
+        quorum.states, group_by_store(wanted, len(quorum.states)), strict=True
+    ):
         own = _StoreProgress(parts_folder, quorum, state, ranges, has_plain_keys)
         result.files += own.files
         for record in own.records:

@@ -194,7 +194,7 @@ def _take(
                 part.base,
                 started_at,
                 records=records_of(store_id),
-                home=quorum.home_of(store_id) if quorum.is_dead else None,
+                home=quorum.local_lookup_regions(store_id) if quorum.is_dead else None,
             )
             read = _plan(job, part.quorum, part.state)
             claimed = Claimed(

@@ -142,14 +142,14 @@ class PartsFolder:
 
         The ranges are in key order. Corrupt records are ignored.
         """
-        return read_checkpoints(self.storage, self.name, unchanged_of(store_id))
+        return read_checkpoints(self.storage, self.name, unchanged_ranges_dir(store_id))
 
     def write_unchanged(self, store_id: int, ranges: Iterable[FinishedRange]) -> None:
         """Record the key ranges that a store's incremental backup skips as unchanged.
 
         This replaces the earlier list, and shows `bkctl seal` that these ranges need no files.
         """
-        folder = unchanged_of(store_id)
+        folder = unchanged_ranges_dir(store_id)
         names = write_checkpoints(self.storage, self.name, ranges, folder)
         present = [info.name for info in self.storage.list(self._own(folder))]
         self.storage.delete_all([name for name in present if name not in names])
@@ -162,7 +162,7 @@ class PartsFolder:
         others = [
             info.name
             for info in self.backup_dir.list_files()
-            if info.name not in wanted and self._is_of(store_id, info.name)
+            if info.name not in wanted and self._belongs_to_store(store_id, info.name)
         ]
         self.storage.delete_all(others)
         self.storage.discard_staging(self._own(folder))
@@ -178,7 +178,7 @@ class PartsFolder:
         ]
         self.storage.delete_all(others)
 
-    def _is_of(self, store_id: int, name: str) -> bool:
+    def _belongs_to_store(self, store_id: int, name: str) -> bool:
         inner = name.removeprefix(f"{self.name}/")
         if inner.startswith(f"{records_of(store_id)}/"):
             return True
@@ -197,7 +197,7 @@ def records_of(store_id: int) -> str:
     return f"{PARTS_DONE_FOLDER}/store-{store_id}"
 
 
-def unchanged_of(store_id: int) -> str:
+def unchanged_ranges_dir(store_id: int) -> str:
     """Return the directory that lists the key ranges that a store skipped as unchanged.
 
     The path is relative to the backup directory.

@@ -106,7 +106,7 @@ class Quorum(Struct, frozen=True, dict=True):
         Regions.
         """
         as_of = state.as_of(region_id)
-        if any(_store_of(file) != state.store_id for file in record.files):
+        if any(_parse_store_id(file) != state.store_id for file in record.files):
             return False
         if not as_of or record.as_of[: len(as_of)] != as_of:
             return False
@@ -114,7 +114,7 @@ class Quorum(Struct, frozen=True, dict=True):
             return True
         return self.is_dead and record.as_of[len(as_of) :] == (self.mark,)
 
-    def home_of(self, store_id: int) -> ClusterRegions:
+    def local_lookup_regions(self, store_id: int) -> ClusterRegions:
         """Return the Regions in which a store can look up transaction status on its own.
 
         These are the Regions whose replica on that store is identical to the selected replica. In
@@ -134,7 +134,7 @@ class Quorum(Struct, frozen=True, dict=True):
         """Return the position of a store among the participating stores, sorted by store ID."""
         return [state.store_id for state in self.states].index(store_id)
 
-    def decided_of(self, store_id: int) -> dict[int, int]:
+    def regions_to_apply(self, store_id: int) -> dict[int, int]:
         """Return the Regions for which a store must now apply its entire Raft log.
 
         The other stores' replicas prove that these logs are committed. The result maps each Region
@@ -210,7 +210,7 @@ class Quorum(Struct, frozen=True, dict=True):
         )
 
 
-def _store_of(file: BackupFile) -> int | None:
+def _parse_store_id(file: BackupFile) -> int | None:
     """Return the store ID in a backup file's name, or None if the name has none."""
     origin = parse_origin(file.name)
     return None if origin is None else origin.store_id

@@ -61,17 +61,17 @@ def run_replica_selection(
     read. Raise CancelledError if the backup is cancelled.
     """
     decided: dict[int, int] = {}
-    found = _each_once(candidate.apply({}))
+    found = _last_status_per_region(candidate.apply({}))
     while True:
         signature, others = records.others_signature(), records.others()
         while True:
             state = make(found, dict(decided))
             quorum = Quorum.of((*others, state), allow_minority=allow_minority)
-            more = quorum.decided_of(state.store_id)
+            more = quorum.regions_to_apply(state.store_id)
             if not more:
                 break
             decided |= more
-            found = _each_once(candidate.apply(decided))
+            found = _last_status_per_region(candidate.apply(decided))
         records.record(state)
         if quorum.is_elected_for(state.store_id) and (
             quorum.is_complete_for(state.store_id) or waiting.is_long
@@ -125,7 +125,7 @@ class Waiting:
         return True
 
 
-def _each_once(replica_statuses: Iterable[ReplicaStatus]) -> tuple[ReplicaStatus, ...]:
+def _last_status_per_region(replica_statuses: Iterable[ReplicaStatus]) -> tuple[ReplicaStatus, ...]:
     """Return the last status of each Region, dropping earlier duplicates."""
     return tuple(
         {replica_status.region_id: replica_status for replica_status in replica_statuses}.values()

@@ -25,7 +25,7 @@ from bkctl.backup.finalize.br_schemas import is_for_tables, with_schemas
 from bkctl.backup.finalize.report import uncovered_to_errors, with_statistics
 from bkctl.backup.incremental.base_selection import BackupIdentity, Base, find_base
 from bkctl.backup.model.key_coverage import Cover, compute_coverage, since_base
-from bkctl.backup.model.range_progress import by_view
+from bkctl.backup.model.range_progress import group_by_store
 from bkctl.backup.parts.collect_ranges import Gathered, gather
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
@@ -268,7 +268,7 @@ class _Sealing:
             if state.store_id not in reports:
                 reports[state.store_id] = self._folder.read_report(state.store_id)
             keys = brange.raw_start_key, brange.raw_end_key
-            kind, message = _why_not_done(reports[state.store_id], brange.region.id)
+            kind, message = _find_reported_error(reports[state.store_id], brange.region.id)
             text = (
                 f"the selected replica is on store {state.store_id}, whose --part run has not "
                 "backed up this range"
@@ -347,7 +347,7 @@ class _Sealing:
         """
         recovery_points = [(self._settings.end_ts, ALL_KEYS)]
         wanted = [each for each in plan.ranges if each.region.id not in quorum.regions.refused]
-        views = by_view(wanted, len(quorum.states))
+        views = group_by_store(wanted, len(quorum.states))
         for state, ranges in zip(quorum.states, views, strict=True):
             own = KeySet.of(KeyRange(each.raw_start_key, each.raw_end_key) for each in ranges)
             recovery_points += self._recovery_points_of_store(state, own)
@@ -424,7 +424,7 @@ class _Sealing:
         return report
 
 
-def _why_not_done(report: Report | None, region_id: int) -> tuple[str, str]:
+def _find_reported_error(report: Report | None, region_id: int) -> tuple[str, str]:
     """Return the kind and message of the error that a store's last run reported for a Region."""
     for error in report.errors if report is not None else ():
         if error.region_id == region_id and error.kind in KINDS:

@@ -186,7 +186,7 @@ def read_state(stored: StoredObject, where: str) -> PartState:
     if known != digest.hexdigest().encode() + b"\n":
         raise CorruptionError(f"{where}: the state file is corrupt (its checksum is wrong)")
     body = stored.part(_DIGEST_SIZE, stored.size)
-    document = read_struct(body, _StateDocument, where, stored.size, shape=_shaped)
+    document = read_struct(body, _StateDocument, where, stored.size, shape=_parse_peer_fields)
     if document.format != _FORMAT:
         raise CorruptionError(
             f"{where}: unknown state file format {document.format}; use a newer bkctl, because "
@@ -239,7 +239,7 @@ def _region(replica_status: ReplicaStatus, decided: Mapping[int, int]) -> dict[s
     }
 
 
-def _shaped(entry: Any) -> Any:
+def _parse_peer_fields(entry: Any) -> Any:
     """Parse the voters, peers and merge target in a Region's JSON entry of a state file.
 
     Return the entry with these fields as lists of numbers. The file stores them as strings, which

@@ -17,8 +17,8 @@ from bkctl.backup.model.key_coverage import (
     since_base,
     without,
 )
-from bkctl.backup.model.range_progress import by_view
-from bkctl.backup.plan.replica_checks import chosen_notes, find_troubles, replica_notes
+from bkctl.backup.model.range_progress import group_by_store
+from bkctl.backup.plan.replica_checks import chosen_notes, find_raft_log_failures, replica_notes
 from bkctl.backup.worker.messages import StoreSnapshotRef
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
@@ -198,7 +198,9 @@ def plan_store_reads(
     skips_unchanged = scope.kind == "incr" and not job.reads_all and not scope.is_raw
     parts: list[Plan] = []
     reads: list[StoreReads] = []
-    for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
+    for source, own in zip(
+        stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
+    ):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
         files = [file for file in source.live_files() if file.family in families]
         db_dir = source.db_dir
@@ -223,7 +225,9 @@ def view_of(source: OpenStore, store_id: int) -> StoreSnapshotRef:
 def plan_changes(plan: Plan, stores: Stores, start_ts: int, end_ts: int) -> Plan:
     """Return the plan without the ranges that cannot have changed in (start_ts, end_ts]."""
     parts = []
-    for source, own in zip(stores.sources, by_view(plan.ranges, len(stores.sources)), strict=True):
+    for source, own in zip(
+        stores.sources, group_by_store(plan.ranges, len(stores.sources)), strict=True
+    ):
         part = structs.replace(plan, ranges=tuple(own), skipped=())
         parts.append(without_unchanged(part, source, start_ts, end_ts)[0])
     return _joined(plan, parts)
@@ -259,7 +263,7 @@ def find_refused(
             if (why := refused.get(brange.region.id)) is not None
         ]
     source = stores.first
-    found = find_troubles(plan, source.replica_statuses)
+    found = find_raft_log_failures(plan, source.replica_statuses)
     if regions.region_map.origin == "pd" and source.has_region_records():
         found += find_mismatches(plan.ranges, source.region_records(), store_id)
     first = {mismatch.backup_range.start_key: mismatch for mismatch in reversed(found)}

@@ -219,7 +219,7 @@ def retry_without_corrupt_keys(
         lost: list[UncoveredKeys] = []
         left: list[BackupRange] = []
         for failure in failed:
-            parts = () if round_number == _ROUNDS else tuple(_around(failure))
+            parts = () if round_number == _ROUNDS else tuple(_ranges_around_failed_key(failure))
             left += parts
             brange = failure.backup_range
             keys = KeyRange(brange.raw_start_key, brange.raw_end_key)
@@ -231,7 +231,7 @@ def retry_without_corrupt_keys(
     return result
 
 
-def _around(failure: RangeFailure) -> Iterator[BackupRange]:
+def _ranges_around_failed_key(failure: RangeFailure) -> Iterator[BackupRange]:
     """Yield the parts of a failed key range before and after the key that caused the failure.
 
     Yield nothing if that key is unknown.

@@ -31,7 +31,7 @@ MAX_AGAIN = 3
 _CHANGED = (EPOCH_NOT_MATCH, NOT_LEADER, REGION_NOT_FOUND)
 _PAUSE_SECONDS = 1.0
 _POLL_SECONDS = 0.1
-_SHOWN = 5
+_MAX_LISTED = 5
 
 
 class PlanInput(Struct, frozen=True):
@@ -80,7 +80,7 @@ def plan_and_check(opened: RenewableStores, wanted: PlanInput) -> CheckedPlan:
     Return the plan with the ranges that still fail the check. Errors from loading the Region map or
     opening the stores propagate.
     """
-    found = _plan(_regions_of(opened.stores, wanted), opened.stores, wanted)
+    found = _plan(_load_regions(opened.stores, wanted), opened.stores, wanted)
     if found.regions.region_map.origin != "pd":
         return found
     count = 0
@@ -89,7 +89,7 @@ def plan_and_check(opened: RenewableStores, wanted: PlanInput) -> CheckedPlan:
             _wait(wanted)
         # Gaps are caused by the map alone, and need no new store snapshot.
         is_new = _is_contradicted(found) and opened.renew()
-        regions = _regions_of(opened.stores, wanted)
+        regions = _load_regions(opened.stores, wanted)
         if not (is_new or wanted.asks_pd) and regions == found.regions:
             break  # another attempt would have the same result
         count += 1
@@ -99,7 +99,7 @@ def plan_and_check(opened: RenewableStores, wanted: PlanInput) -> CheckedPlan:
         times = "once" if count == 1 else f"{count} times"
         notes.append(f"planned again {times}, as regions had changed since the region map was made")
     if _is_contradicted(found):
-        found, renewal_notes = _by_own_records(found, opened.stores, wanted)
+        found, renewal_notes = _replan_from_store_metadata(found, opened.stores, wanted)
         notes += renewal_notes
     return replace(found, notes=tuple(notes))
 
@@ -112,12 +112,12 @@ def _is_contradicted(found: CheckedPlan) -> bool:
     return any(each.kind in _CHANGED for each in found.refused)
 
 
-def _regions_of(stores: Stores, wanted: PlanInput) -> Regions:
+def _load_regions(stores: Stores, wanted: PlanInput) -> Regions:
     chosen = stores.regions
     if chosen is not None:
         return Regions(chosen.region_map, chosen.skipped, chosen)
-    region_map, passed_over = wanted.load(stores.first)
-    return Regions(region_map, tuple(passed_over))
+    region_map, skipped_regions = wanted.load(stores.first)
+    return Regions(region_map, tuple(skipped_regions))
 
 
 def _plan(regions: Regions, stores: Stores, wanted: PlanInput) -> CheckedPlan:
@@ -131,7 +131,7 @@ def _wait(wanted: PlanInput) -> None:
             wanted.pause(_POLL_SECONDS)
 
 
-def _by_own_records(
+def _replan_from_store_metadata(
     found: CheckedPlan, stores: Stores, wanted: PlanInput
 ) -> tuple[CheckedPlan, tuple[str, ...]]:
     """Correct a backup plan with the store's own Region metadata, where the Region map is outdated.
@@ -161,6 +161,6 @@ def _note(renewed: Renewed) -> str:
 
 
 def _listed(region_ids: list[int]) -> str:
-    text = ", ".join(map(str, sorted(region_ids)[:_SHOWN]))
-    more = len(region_ids) - _SHOWN
+    text = ", ".join(map(str, sorted(region_ids)[:_MAX_LISTED]))
+    more = len(region_ids) - _MAX_LISTED
     return f"{text} and {more:,} more" if more > 0 else text

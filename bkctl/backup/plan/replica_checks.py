@@ -16,7 +16,7 @@ from bkctl.regions.plan import BackupRange, Plan
 from bkctl.repository.backup_dir.report_replica import ReplicaNote
 
 
-def find_troubles(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:
+def find_raft_log_failures(plan: Plan, replica_statuses: Iterable[ReplicaStatus]) -> list[Mismatch]:
     """Return the planned key ranges that are unsafe to read because of a problem with the Raft log.
 
     These belong to Regions whose Raft log bkctl could not apply the way TiKV would. The result is

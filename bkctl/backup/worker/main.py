@@ -334,7 +334,7 @@ class JobRun:
                 outcomes = heartbeat.result_of(pending)
             except (BkctlError, OSError, MemoryError) as e:  # writing the checkpoints failed
                 outcomes = [e] * len(scanned)
-            ends = tuple(map(_end_of, scanned, outcomes))
+            ends = tuple(map(_build_result_event, scanned, outcomes))
             self._emit(RangesEnded(ends, self._ranges.newest_ts))
 
     def _advance(self, number: int) -> Advance:
@@ -355,7 +355,7 @@ class JobRun:
         return advance
 
 
-def _end_of(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
+def _build_result_event(one: _Scanned, outcome: Outcome) -> RangeDone | RangeFailed:
     if isinstance(outcome, BkctlError):
         return RangeFailed(one.number, outcome.kind, str(outcome))
     if isinstance(outcome, (OSError, MemoryError)):

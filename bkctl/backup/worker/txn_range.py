@@ -131,7 +131,7 @@ class Ranges:
         if place >= self._stop:
             self._begin(place, database)
         if self._shared is not None:
-            files = self._files_of(place, saver)
+            files = self._open_output(place, saver)
             try:
                 return self._fill(files, self._shared, brange, database, advance)
             except CancelledError:
@@ -144,7 +144,7 @@ class Ranges:
         def alone(key_sum: bytes = b"") -> list[PendingFile]:
             scanner = self._scanner(place, place + 1, database, key_sum)
             locks = scanner.check_locks(decider)
-            files = self._files_of(place, saver)
+            files = self._open_output(place, saver)
             try:
                 pending = self._fill(files, scanner, brange, database, advance)
             except BaseMismatchError:
@@ -162,7 +162,7 @@ class Ranges:
             base.credit = min(base.credit, _MOST_CREDIT) - 1
         return alone()
 
-    def _files_of(self, place: int, saver: Saver) -> RangeOutput:
+    def _open_output(self, place: int, saver: Saver) -> RangeOutput:
         task, brange = self._task, self._ranges[place]
         files = task.begin_range(self._numbers[place], brange, saver)
         return RangeFiles(task, saver, brange) if files is None else files
@@ -192,10 +192,12 @@ class Ranges:
                 return False
             visible_keys.add(keys)
         self.newest_ts = max(self.newest_ts, scanner.newest_ts)
-        self.content = visible_keys.digest() + self._holders(database, scanner, brange)
+        self.content = visible_keys.digest() + self._fingerprint_files(database, scanner, brange)
         return visible_keys.digest() == base_digest
 
-    def _holders(self, database: Database, scanner: EntryScanner, brange: BackupRange) -> bytes:
+    def _fingerprint_files(
+        self, database: Database, scanner: EntryScanner, brange: BackupRange
+    ) -> bytes:
         """Return a fingerprint of the write CF SST files that hold a key range.
 
         Return b"" if the scan saw commits after the backup's end timestamp, because the same files
@@ -228,10 +230,12 @@ class Ranges:
                 # Free the batch before the next one is read.
                 del batch
             if scans_all_keys:
-                self.content = visible_keys.digest() + self._holders(database, scanner, brange)
+                self.content = visible_keys.digest() + self._fingerprint_files(
+                    database, scanner, brange
+                )
             elif isinstance(scanner, ChangedScanner):
                 digest = scanner.shown_keys.digest()
-                self.content = digest + self._holders(database, scanner, brange)
+                self.content = digest + self._fingerprint_files(database, scanner, brange)
             return files.finish()
         except BaseException:
             files.abandon()
