@@ -1,4 +1,4 @@
-"""Makes stores whose blocks are of all kinds: untouched for long, changed above, cut, hidden."""
+"""Build stores with all kinds of SST blocks: unchanged, overwritten, split and hidden."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole backups of real stores: exact by the oracles, tiled without gap, nothing when damaged."""
+"""Test end-to-end backups of real stores: checksums, gapless file ranges and corruption."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_every_oracle_line_is_reproduced(name: str, codec: str, jobs: int, tmp_p
 
 
 @pytest.mark.parametrize("codec", ["zstd", "lz4", "snappy", "none"])
-def test_rocksdb_of_older_days_reads_and_ingests_the_files(codec: str, tmp_path: Path) -> None:
+def test_older_rocksdb_reads_and_ingests_the_files(codec: str, tmp_path: Path) -> None:
     sst_dump, ldb = require_tool("sst_dump"), require_tool("ldb")
     stores = require_shared() / "stores"
     line = read_oracle(stores / "mvcc-long.oracle")[3]
@@ -115,7 +115,7 @@ def test_rocksdb_of_older_days_reads_and_ingests_the_files(codec: str, tmp_path:
 
 
 @pytest.mark.parametrize("name", STORES)
-def test_small_files_tile_their_ranges(name: str, tmp_path: Path) -> None:
+def test_small_files_cover_their_ranges_exactly(name: str, tmp_path: Path) -> None:
     stores = require_shared() / "stores"
     line = read_oracle(stores / f"{name}.oracle")[3]
     repository = tmp_path / "repo"
@@ -140,7 +140,7 @@ def test_small_files_tile_their_ranges(name: str, tmp_path: Path) -> None:
     assert files[-1].keys.end_key == b""
 
 
-def test_files_are_cut_after_whole_batches_of_entries(tmp_path: Path) -> None:
+def test_files_are_split_only_between_batches(tmp_path: Path) -> None:
     stores = require_shared() / "stores"
     line = read_oracle(stores / "mvcc-short.oracle")[3]
     repository = tmp_path / "repo"
@@ -152,7 +152,7 @@ def test_files_are_cut_after_whole_batches_of_entries(tmp_path: Path) -> None:
         assert is_last or file.total_kvs == 1024
 
 
-def test_a_file_ends_behind_the_long_value_that_fills_it(tmp_path: Path) -> None:
+def test_file_ends_after_the_default_cf_value_that_fills_it(tmp_path: Path) -> None:
     history, limit = History(), 20_000
     for i in range(700):
         key = b"k%05d" % i
@@ -181,7 +181,7 @@ def _regions(store: Path) -> list[dict[str, str]]:
     return regions
 
 
-def test_a_window_of_keys(tmp_path: Path) -> None:
+def test_complementary_key_ranges_add_up_to_the_full_backup(tmp_path: Path) -> None:
     stores = require_shared() / "stores"
     line = read_oracle(stores / "mvcc-short.oracle")[3]
     cut = b"t\x80\x00\x00\x00\x00\x00\x00\x67"
@@ -195,7 +195,7 @@ def test_a_window_of_keys(tmp_path: Path) -> None:
     assert low.crc64xor ^ high.crc64xor == line.crc64xor
 
 
-def test_a_raw_backup_of_a_real_clusters_files(tmp_path: Path) -> None:
+def test_rawkv_backup_matches_that_of_a_real_cluster(tmp_path: Path) -> None:
     real = require_shared() / "br-raw-v5.2.1"
     store = tmp_path / "raw"
     options = Options(raw_mode=True)
@@ -225,7 +225,7 @@ def flip(path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", STORES)
-def test_a_damaged_block_fails_its_range_and_publishes_nothing(name: str, tmp_path: Path) -> None:
+def test_corrupt_block_fails_its_range_and_the_backup(name: str, tmp_path: Path) -> None:
     store = copy(name, tmp_path)
     largest = max(store.glob("*.sst"), key=lambda path: path.stat().st_size)
     flip(largest)
@@ -238,7 +238,7 @@ def test_a_damaged_block_fails_its_range_and_publishes_nothing(name: str, tmp_pa
     assert not list((tmp_path / "repo" / "b").rglob(".bkctl*"))
 
 
-def test_a_name_is_used_once(tmp_path: Path) -> None:
+def test_existing_backup_name_is_rejected(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-long"
     first = backup(store, tmp_path / "repo", end_ts=440000000001000000, name="b")
     files = {path: path.stat().st_mtime_ns for path in (tmp_path / "repo" / "b").iterdir()}
@@ -270,7 +270,7 @@ def test_a_worker_killed_in_its_range_fails_that_range_only(tmp_path: Path) -> N
         assert not (tmp_path / "repo" / "b" / "backupmeta").exists()
 
 
-def test_cancelling_publishes_nothing(tmp_path: Path) -> None:
+def test_cancelled_backup_is_not_finalized(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     report = cut_short(store, tmp_path / "repo", end_ts=440000000001000000, name="b", batch_size=1)
     assert report.status == "cancelled"
@@ -278,7 +278,7 @@ def test_cancelling_publishes_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "repo" / "b" / "backupmeta").exists()
 
 
-def test_an_empty_store_is_a_backup_of_nothing(tmp_path: Path) -> None:
+def test_store_without_visible_data_gives_an_empty_backup(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-short"
     report = backup(store, tmp_path / "repo", end_ts=1, name="b")
     assert (report.status, report.files, report.total_kvs) == ("ok", 0, 0)
@@ -286,12 +286,12 @@ def test_an_empty_store_is_a_backup_of_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "repo" / "b" / "backupmeta").exists()
 
 
-def test_timestamps_the_wrong_way_round_are_refused(tmp_path: Path) -> None:
+def test_start_ts_after_end_ts_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--start-ts"):
         request(tmp_path, tmp_path / "repo", start_ts=2, end_ts=1)
 
 
-def test_the_source_is_left_as_it_was(tmp_path: Path) -> None:
+def test_store_is_not_modified(tmp_path: Path) -> None:
     from tests.store.test_open_store import listing
 
     store = copy("mvcc-long", tmp_path)
@@ -301,7 +301,7 @@ def test_the_source_is_left_as_it_was(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_a_rate_limit_holds_over_all_workers(tmp_path: Path) -> None:
+def test_rate_limit_applies_across_all_workers(tmp_path: Path) -> None:
     store = require_shared() / "stores" / "mvcc-long"
     rate = 2 << 20
     report = backup(store, tmp_path / "repo", end_ts=440000000001000000, jobs=2, rate_limit=rate)

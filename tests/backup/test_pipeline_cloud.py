@@ -1,4 +1,4 @@
-"""Whole backups to real servers of each kind of cloud, also through faults: exact, or none."""
+"""Test that backups to real servers of each cloud type are exact or fail, even with faults."""
 
 from __future__ import annotations
 

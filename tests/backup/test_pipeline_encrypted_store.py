@@ -1,4 +1,4 @@
-"""Backups of stores that are encrypted at rest: exact, and with nothing plain on the way."""
+"""Test that backups of stores encrypted at rest are exact and stage no plaintext on disk."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def counts(report: Report) -> tuple[str, int, int]:
 
 
 @pytest.mark.thorough
-def test_a_chain_is_that_of_the_plain_store(
+def test_chain_matches_that_of_an_unencrypted_store(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, made = sample
@@ -102,7 +102,7 @@ def test_a_chain_is_that_of_the_plain_store(
     assert (again.total_kvs, again.crc64xor) == (merged.total_kvs, merged.crc64xor)
 
 
-def test_rocksdb_opens_none_of_it(
+def test_rocksdb_is_not_used_to_open_the_store(
     sample: tuple[EncryptedStore, Made], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, made = sample
@@ -142,7 +142,7 @@ class Looking(Quiet):
 @pytest.mark.parametrize(
     ("storage", "cipher"), [("local", KEY), ("noop", None), ("noop", KEY)], ids=str
 )
-def test_no_key_or_value_is_plain_on_a_disk_meanwhile(
+def test_no_plaintext_is_written_to_disk_during_the_backup(
     sample: tuple[EncryptedStore, Made], tmp_path: Path, storage: str, cipher: Cipher | None
 ) -> None:
     store, made = sample
@@ -170,7 +170,7 @@ def test_no_key_or_value_is_plain_on_a_disk_meanwhile(
 
 @pytest.mark.thorough
 @pytest.mark.xdist_group("object-stores")
-def test_files_on_their_way_to_a_bucket_are_encrypted(
+def test_files_staged_for_upload_are_encrypted(
     sample: tuple[EncryptedStore, Made], endpoints: Endpoints, tmp_path: Path
 ) -> None:
     store, made = sample
@@ -215,7 +215,7 @@ class Sending(NoopStorage):
         path.unlink()
 
 
-def test_a_waiting_file_is_made_plain_in_memory(tmp_path: Path) -> None:
+def test_staged_file_is_decrypted_in_memory(tmp_path: Path) -> None:
     storage = Sending()
     saver = Saver(storage, "b", staging_cipher=KEY)
 
@@ -241,7 +241,7 @@ def test_a_waiting_file_is_made_plain_in_memory(tmp_path: Path) -> None:
     assert file.cipher_iv == b""
 
 
-def test_a_task_shows_no_key(tmp_path: Path) -> None:
+def test_task_repr_hides_the_encryption_key(tmp_path: Path) -> None:
     task = BackupTask(
         views=(),
         start_ts=0,
@@ -259,7 +259,7 @@ def test_a_task_shows_no_key(tmp_path: Path) -> None:
     assert repr(KEY.key)[2:-1] not in repr(task)
 
 
-def test_without_its_key_nothing_is_begun(
+def test_backup_does_not_start_without_the_master_key(
     sample: tuple[EncryptedStore, Made], tmp_path: Path
 ) -> None:
     store, _ = sample
@@ -271,7 +271,9 @@ def test_without_its_key_nothing_is_begun(
     assert not (tmp_path / "r").exists()
 
 
-def test_no_key_is_in_what_is_written(sample: tuple[EncryptedStore, Made], tmp_path: Path) -> None:
+def test_output_contains_no_encryption_key(
+    sample: tuple[EncryptedStore, Made], tmp_path: Path
+) -> None:
     store, _ = sample
     take(store, tmp_path / "r", end_ts=END_TS, name="b")
     written = [path.read_bytes() for path in (tmp_path / "r").rglob("*") if path.is_file()]

@@ -1,4 +1,4 @@
-"""Encrypted backups: exact, readable with their key only, and told apart from damaged ones."""
+"""Test that encrypted backups are exact, need their key, and are not mistaken for corrupt ones."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def restored(repository: Path, target: Path, cipher: Cipher | None, **options: A
         ),
     ),
 )
-def test_a_chain_comes_back_exactly(name: str, method: str, tmp_path: Path) -> None:
+def test_encrypted_chain_is_restored_exactly(name: str, method: str, tmp_path: Path) -> None:
     store = require_shared() / "stores" / name
     lines = read_oracle(store.parent / f"{name}.oracle")
     first, last = lines[1], lines[3]
@@ -115,7 +115,7 @@ def repository(store: Path, tmp_path: Path) -> Path:
     return tmp_path / "r"
 
 
-def test_a_part_of_it_comes_back(repository: Path, tmp_path: Path) -> None:
+def test_key_range_of_an_encrypted_backup_is_restored(repository: Path, tmp_path: Path) -> None:
     result = restored(repository, tmp_path / "part", KEY, start_key=b"key 100", end_key=b"key 200")
     assert not result.findings
     assert result.plan.partial == 2
@@ -131,7 +131,7 @@ def test_a_part_of_it_comes_back(repository: Path, tmp_path: Path) -> None:
         (KEYS["aes128-ctr"], "the key or the method is wrong"),
     ],
 )
-def test_without_its_key_it_is_refused(
+def test_missing_or_wrong_key_is_rejected(
     repository: Path, cipher: Cipher | None, message: str, tmp_path: Path
 ) -> None:
     with pytest.raises(UsageError, match=message):
@@ -144,7 +144,9 @@ def test_without_its_key_it_is_refused(
 
 
 @pytest.mark.parametrize("where", [0, 0.5, 1])
-def test_damage_is_told_as_damage(repository: Path, where: float, tmp_path: Path) -> None:
+def test_corruption_is_reported_as_corruption(
+    repository: Path, where: float, tmp_path: Path
+) -> None:
     for path in repository.rglob("*.sst"):
         content = bytearray(path.read_bytes())
         content[int(where * (len(content) - 1))] ^= 1
@@ -158,7 +160,7 @@ def test_damage_is_told_as_damage(repository: Path, where: float, tmp_path: Path
     assert not (tmp_path / "x").exists()
 
 
-def test_a_run_goes_on_with_the_same_key_only(store: Path, tmp_path: Path) -> None:
+def test_resume_requires_the_same_key(store: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"end_ts": 50, "name": "b"}
     cancelled = request(store, tmp_path / "r", cipher=KEY, **options)
     assert take_backup(cancelled, Quiet(), lambda: True).status == "cancelled"

@@ -1,4 +1,4 @@
-"""The windows of TiKV's own range test, through a whole backup: its files are the ranges."""
+"""Test the key ranges of a backup's files with the cases of TiKV's own range test."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("batch_size", [1, 3])
 @pytest.mark.parametrize(("start_key", "end_key", "expected"), TIKV_CASES)
-def test_the_ranges_of_a_whole_backup(
+def test_file_ranges_match_the_requested_key_range(
     store: Path,
     start_key: bytes,
     end_key: bytes,

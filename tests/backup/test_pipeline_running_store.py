@@ -1,4 +1,4 @@
-"""A store that is written, flushed and compacted while backups of it run."""
+"""Test backups of a store that is concurrently written to, flushed and compacted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def live_store(tmp_path: Path) -> Iterator[Path]:
         process.stdin.close()
 
 
-def test_a_live_store_shows_the_snapshot_asked_for(live_store: Path, tmp_path: Path) -> None:
+def test_running_store_is_backed_up_as_of_end_ts(live_store: Path, tmp_path: Path) -> None:
     expected = 0
     for row in range(ROWS):
         expected ^= crc64(b"r%05d" % row + b"base%05d" % row)

@@ -1,4 +1,4 @@
-"""Measures what Dask costs a range: many small ranges to noop://, by both executors in one run.
+"""Measure Dask's overhead per range: back up many small ranges to noop:// with both executors.
 
 python -m tests.backup.dask.overhead [RANGES]
 """

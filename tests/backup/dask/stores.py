@@ -1,4 +1,4 @@
-"""The real cluster of three stores, for tests over Dask."""
+"""Provide the stores of a real three-node cluster for the Dask tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file of --cluster: what it says, and what is wrong with it in one line."""
+"""Test parsing of the --cluster file, and its one-line error messages."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_each_worker_has_paths_of_its_own(tmp_path: Path) -> None:
         ('[[store]]\nid = true\npath = "/a"\n', "invalid store ID 'True'"),
     ],
 )
-def test_what_is_wrong_is_named(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_file_is_reported_in_one_line(tmp_path: Path, text: str, said: str) -> None:
     path = tmp_path / "c.toml"
     path.write_text(text)
     with pytest.raises(UsageError) as caught:
@@ -85,7 +85,7 @@ def test_what_is_wrong_is_named(tmp_path: Path, text: str, said: str) -> None:
     assert len(str(caught.value)) < 300
 
 
-def test_what_is_no_small_text_is_refused(tmp_path: Path) -> None:
+def test_missing_binary_or_oversized_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     with pytest.raises(UsageError, match="cannot read"):
         read_cluster(path)

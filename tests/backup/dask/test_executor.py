@@ -1,4 +1,4 @@
-"""Backups over Dask on this machine: as local ones are, and what becomes of losses and refusals."""
+"""Test Dask backups on one machine: results, lost workers and rejected input."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ TOLD = ("ranges", "covered", "replicas", "skipped", "notes")
 
 
 @pytest.mark.parametrize("name", some(soak=("inc12", "mid")))
-def test_windows_are_those_of_a_local_run(
+def test_backups_match_those_of_a_local_run(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -193,7 +193,7 @@ def test_windows_are_those_of_a_local_run(
     assert cluster.private_folders == []
 
 
-def test_locks_are_decided_as_by_a_local_run(
+def test_locks_are_resolved_as_in_a_local_run(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -228,7 +228,7 @@ def test_locks_are_decided_as_by_a_local_run(
     assert unresolved.code == 4, unresolved.stderr
 
 
-def test_an_end_that_garbage_collection_has_passed_is_refused(
+def test_end_ts_before_the_gc_safe_point_is_rejected(
     cluster: DaskCluster, workers: Callable[..., list[Worker]], tmp_path: Path
 ) -> None:
     """As far as TiDB's own table in the store tells, as by a local run."""
@@ -255,7 +255,7 @@ def begin_with_agents(
     return began, [pid for worker in own for pid in agents_of(worker)]
 
 
-def test_ctrl_c_ends_agents_and_publishes_nothing(
+def test_ctrl_c_stops_agents_and_does_not_finalize(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -276,7 +276,7 @@ def test_ctrl_c_ends_agents_and_publishes_nothing(
     assert figures(again.document) == figures(window("full2"))
 
 
-def test_agents_end_with_a_coordinator_that_is_killed(
+def test_agents_exit_when_the_coordinator_is_killed(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -292,7 +292,7 @@ def test_agents_end_with_a_coordinator_that_is_killed(
     assert not list(repository.rglob("backupmeta"))
 
 
-def test_another_store_in_its_place_is_refused(
+def test_directory_of_another_store_is_rejected(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -307,7 +307,7 @@ def test_another_store_in_its_place_is_refused(
     assert cluster.private_folders == []
 
 
-def test_a_path_that_is_no_store_is_told_with_its_machine(
+def test_invalid_store_path_is_reported_with_its_host(
     cluster: DaskCluster, workers: Callable[..., list[Worker]], tmp_path: Path
 ) -> None:
     majority(workers)
@@ -322,7 +322,7 @@ def test_a_path_that_is_no_store_is_told_with_its_machine(
 
 # What has stopped is lost once it was silent for a time, so that test takes one.
 @pytest.mark.parametrize("how", some("killed", soak=("stopped",)))
-def test_another_worker_finishes_what_a_lost_one_had(
+def test_another_worker_finishes_the_ranges_of_a_lost_one(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -369,7 +369,7 @@ def taken(
         return take_backup(asked, listener, executor=DaskExecutor(scheduler, stores, grace=grace))
 
 
-def test_ranges_that_nobody_is_left_to_read_fail(
+def test_ranges_fail_when_their_store_has_no_worker_left(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -394,7 +394,7 @@ def test_ranges_that_nobody_is_left_to_read_fail(
     assert not list(tmp_path.rglob("backupmeta"))
 
 
-def test_a_store_that_no_worker_has_is_named(
+def test_store_without_a_worker_is_reported(
     cluster: DaskCluster,
     workers: Callable[..., list[Worker]],
     stores: list[Path],
@@ -453,7 +453,7 @@ def tls_settings(folder: Path) -> dict[str, str]:
     return settings
 
 
-def test_a_key_goes_to_workers_by_tls_and_shows_nowhere(tmp_path: Path) -> None:
+def test_encryption_key_is_sent_over_tls_and_never_logged(tmp_path: Path) -> None:
     """That of the backup; the store's own is one of its machine, which the worker reads there."""
     (store,) = unpack("encrypted", tmp_path)
     master_key = require_real("encrypted") / "master.key"
@@ -507,7 +507,9 @@ def test_a_key_goes_to_workers_by_tls_and_shows_nowhere(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_be_asked_for(tmp_path: Path, options: tuple[object, ...], text: str) -> None:
+def test_invalid_options_are_rejected(
+    tmp_path: Path, options: tuple[object, ...], text: str
+) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text('[stores]\n1 = "/data"\n')
     given = [str(option).format(file=file) for option in options]
@@ -524,7 +526,7 @@ def test_what_cannot_be_asked_for(tmp_path: Path, options: tuple[object, ...], t
     assert "hidden" not in done.stderr
 
 
-def test_without_dask_it_is_said_how_to_get_it(
+def test_missing_dask_error_shows_the_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "distributed", None)
@@ -545,7 +547,7 @@ def test_without_dask_it_is_said_how_to_get_it(
     assert "-m pip install 'distributed>=" in done.stderr
 
 
-def test_what_is_no_scheduler_is_said_in_one_line(
+def test_unreachable_scheduler_is_reported_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import socket

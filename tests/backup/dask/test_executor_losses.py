@@ -1,4 +1,4 @@
-"""What a run makes of lost jobs, and what a second view of a store has to be like."""
+"""Test the retry of lost jobs, and when a second store snapshot can replace the first."""
 
 from __future__ import annotations
 
@@ -82,30 +82,30 @@ def run(losses: list[Again], views: list[int]) -> tuple[RunResult, Losing]:
     return BackupRun(given, task, shares, Listener(), batch_size=8).run(), executor
 
 
-def test_what_a_lost_machine_had_begun_is_tried_again() -> None:
+def test_started_range_of_a_lost_machine_is_retried() -> None:
     result, executor = run([Again.ALL], [0, 0])
     assert (result.done, result.failures, result.has_losses) == (2, [], True)
     assert executor.tried[0] in executor.tried[1:]
 
 
-def test_what_a_worker_died_of_is_not() -> None:
+def test_range_that_crashed_a_worker_is_not_retried() -> None:
     result, _ = run([Again.UNBEGUN], [0, 0])
     assert (result.done, len(result.failures)) == (1, 1)
     assert "the worker process died: gone" in result.failures[0].message
 
 
-def test_nothing_is_tried_again_where_nobody_is_left() -> None:
+def test_ranges_are_not_retried_when_no_worker_is_left() -> None:
     result, executor = run([Again.NOTHING, Again.NOTHING], [0, 0])
     assert (result.done, {failure.message for failure in result.failures}) == (0, {"gone"})
     assert len(executor.tried) == 2
 
 
-def test_nor_for_ever() -> None:
+def test_retries_are_limited() -> None:
     result, executor = run([Again.ALL] * 50, [0])
     assert (result.done, len(result.failures), len(executor.tried)) == (0, 1, 3)
 
 
-def test_a_batch_is_of_one_store() -> None:
+def test_batch_has_ranges_of_a_single_store() -> None:
     result, executor = run([], [0, 0, 1, 1, 1, 2])
     assert result.done == 6
     assert all(len(views) == 1 for views in executor.views)
@@ -140,7 +140,7 @@ def view(*replica_statuses: ReplicaStatus, **more: Any) -> RemoteSource:
     return cast(RemoteSource, SimpleNamespace(replica_statuses=replica_statuses, **fields))
 
 
-def test_a_second_view_at_the_same_standing_will_do() -> None:
+def test_second_snapshot_with_the_same_raft_state_is_accepted() -> None:
     other = replace(STANDING, region_id=9)
     # What it had applied itself, and of what it was told that others have it, may differ.
     own = replace(STANDING, applied=12, commit=12, entries=0, size=0)
@@ -150,7 +150,7 @@ def test_a_second_view_at_the_same_standing_will_do() -> None:
 @pytest.mark.parametrize(
     "field", ["state", "version", "conf_ver", "last_term", "last_index", "applied_to", "trouble"]
 )
-def test_one_at_another_standing_will_not(field: str) -> None:
+def test_second_snapshot_with_another_raft_state_is_rejected(field: str) -> None:
     value = getattr(STANDING, field)
     moved: Any = value + 1 if isinstance(value, int) else "other"
     own = view(replace(STANDING, **{field: moved}))
@@ -159,13 +159,13 @@ def test_one_at_another_standing_will_not(field: str) -> None:
     assert "the store is running, and has changed" in difference(live, view(STANDING), [CHOICE])
 
 
-def test_nor_one_that_lacks_the_region_or_is_another_store() -> None:
+def test_snapshot_without_the_region_or_of_another_store_is_rejected() -> None:
     assert difference(view(), view(STANDING), [CHOICE])
     assert difference(view(STANDING, ident=StoreIdent(7, 5)), view(STANDING), [CHOICE])
     assert difference(view(STANDING), view(STANDING, has_log=False), [CHOICE])
 
 
-def test_names_of_two_writers_differ_and_are_names_of_tikv() -> None:
+def test_file_names_differ_by_writer_and_follow_tikv_format() -> None:
     names = [backup_file_name(4, 8, 5, b"k", 1795520357123, "write", n) for n in (0, 1, MAX_WRITER)]
     assert len(set(names)) == 3
     for name in names:
@@ -174,13 +174,13 @@ def test_names_of_two_writers_differ_and_are_names_of_tikv() -> None:
         assert (origin.store_id, origin.region_id, origin.cf) == (4, 8, "write")
 
 
-def test_parcels_show_nothing_of_what_is_in_them() -> None:
+def test_parcel_repr_hides_the_content() -> None:
     parcel = Parcel({"key": "hidden"})
     assert parcel.open() == {"key": "hidden"}
     assert "hidden" not in repr(parcel)
 
 
-def test_errors_come_back_as_what_they_were() -> None:
+def test_remote_errors_keep_their_class() -> None:
     class OwnError(CorruptionError):
         pass
 

@@ -1,6 +1,6 @@
-"""Backups over machines that are network namespaces: exact, also where one is cut off or killed.
+"""Test Dask backups across network namespaces, including disconnected and killed workers.
 
-They take minutes, so that only a soak runs them.
+These tests take minutes, so they run only in soak mode.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def ready(site: Site) -> None:
             site.cluster.start_worker(f"w{store_id}", f"store-{store_id}=2", site.net.add())
 
 
-def test_all_windows_from_all_three_and_from_two_of_them(site: Site) -> None:
+def test_backups_from_three_stores_and_from_two_are_exact(site: Site) -> None:
     ready(site)
     for window in truth("dead3")["windows"]:
         done = site.backup(f"all-{window['name']}", *window_options(window))
@@ -128,7 +128,7 @@ def test_all_windows_from_all_three_and_from_two_of_them(site: Site) -> None:
     assert site.cluster.private_folders == []
 
 
-def test_what_a_power_loss_took_from_two_stores(site: Site, tmp_path: Path) -> None:
+def test_backup_is_exact_after_power_loss_on_two_stores(site: Site, tmp_path: Path) -> None:
     ready(site)
     stores = unpack("dead3", tmp_path)
     cut(kv_log(stores[0]), 998_903)
@@ -157,7 +157,7 @@ def skip_lines(process: subprocess.Popen[str], count: int) -> None:
             return
 
 
-def test_one_is_cut_off_and_one_killed(site: Site) -> None:
+def test_worker_is_disconnected_or_killed_during_a_backup(site: Site) -> None:
     """Each round a worker is lost at any time of the run; stores 2 and 3 have a spare one."""
     window = next(w for w in truth("dead3")["windows"] if w["name"] == "full2")
     rng = random.Random(7)

@@ -1,4 +1,4 @@
-"""Small neighbours are joined; what is joined has the keys of all, and of no others."""
+"""Test that small adjacent ranges are joined into a range with exactly their keys."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ some_ranges = st.builds(
     st.sets(st.integers(0, 299), max_size=9),
     st.integers(1, 8),
 )
-def test_members_are_neighbours_that_are_read_alike(
+def test_only_adjacent_ranges_with_the_same_read_mode_are_joined(
     ranges: list[BackupRange], files: dict[int, int], others: set[int], jobs: int
 ) -> None:
     ranges = [replace(r, takes_all=r.region.id in others) for r in ranges]
@@ -69,7 +69,7 @@ def test_members_are_neighbours_that_are_read_alike(
         assert span_of(as_one(one)) == span_of(one)
 
 
-def test_few_ranges_and_those_with_a_state_of_their_own_stay_alone() -> None:
+def test_ranges_are_not_joined_if_few_or_tied_to_a_replica_state() -> None:
     few, many = ranges_of(40), ranges_of(400)
     assert join(few, sizes_of({}), 1) == few
     assert len(join(many, sizes_of({}), 1)) <= 40
@@ -81,7 +81,7 @@ def test_few_ranges_and_those_with_a_state_of_their_own_stay_alone() -> None:
     st.sets(st.integers(0, 49), max_size=9),
     st.lists(st.integers(1, 49), min_size=2, max_size=9, unique=True),
 )
-def test_spans_may_reach_over_several_ranges(gaps: set[int], cuts: list[int]) -> None:
+def test_finished_spans_can_cover_several_ranges(gaps: set[int], cuts: list[int]) -> None:
     ranges = [each for each in ranges_of(50) if each.region.id not in gaps]
     places = sorted(cuts)
     pairs = list(zip(places[::2], places[1::2], strict=False))

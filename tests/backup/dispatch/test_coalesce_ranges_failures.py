@@ -1,4 +1,4 @@
-"""Small neighbours are backed up as one range: what is wrong with one is its own all the same."""
+"""Test that a failure in a joined range affects only the original range that caused it."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def store(made: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("start_ts", [0, 50])
-def test_they_hold_what_each_would_hold_alone(
+def test_joined_ranges_hold_the_same_data_as_separate_ones(
     start_ts: int, history: History, store: Path, tmp_path: Path
 ) -> None:
     window = {"start_ts": start_ts, "end_ts": END_TS}
@@ -100,7 +100,7 @@ def test_a_lock_fails_its_own_range(store: Path, tmp_path: Path) -> None:
     assert report.ranges.done == REGIONS - 1
 
 
-def test_damage_fails_its_own_range_and_leaves_nothing_of_it(store: Path, tmp_path: Path) -> None:
+def test_corruption_fails_only_its_range_and_leaves_no_files(store: Path, tmp_path: Path) -> None:
     with TikvStore(store) as tikv:
         tikv.write_record(key_of(33, 5), 30, b"?")
 
@@ -113,7 +113,7 @@ def test_damage_fails_its_own_range_and_leaves_nothing_of_it(store: Path, tmp_pa
     assert named == {path.name for path in (repository / "b").glob("*.sst")}
 
 
-def test_what_is_joined_is_done_again_as_one(
+def test_backup_with_joined_ranges_can_be_resumed(
     history: History, store: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repository = tmp_path / "r"
@@ -141,7 +141,7 @@ def test_what_is_joined_is_done_again_as_one(
     assert stored == {file.name for file in files_of(repository, "b")}
 
 
-def test_a_worker_that_dies_costs_the_range_it_had_in_work(store: Path, tmp_path: Path) -> None:
+def test_worker_death_fails_only_the_range_being_scanned(store: Path, tmp_path: Path) -> None:
     begun = list[str]()
 
     def kill_at_the_fifth(event: str) -> None:
@@ -155,7 +155,7 @@ def test_a_worker_that_dies_costs_the_range_it_had_in_work(store: Path, tmp_path
     assert report.ranges.done + report.ranges.failed == REGIONS
 
 
-def test_a_scan_goes_on_behind_the_end_of_a_range(store: Path) -> None:
+def test_shared_scan_continues_into_the_next_range(store: Path) -> None:
     regions = json.loads(store.with_name("store.regions.json").read_text())["regions"]
     ends = [b"z" + bytes.fromhex(region["end_key"]) for region in regions[:-1]] + [b"{"]
     counts = []

@@ -30,7 +30,7 @@ def test_each_key_goes_to_the_first_range_that_has_it(
     assert list(assign_keys_to_ranges(keys, ranges)) == one_by_one(keys, ranges)
 
 
-def test_a_range_gets_what_others_leave_of_it_on_both_sides() -> None:
+def test_overlapping_range_gets_the_keys_on_both_sides_of_an_earlier_one() -> None:
     ranges = [KeyRange(b"c", b"d"), KeyRange(b"a", b""), KeyRange(b"", b"b")]
     assert list(assign_keys_to_ranges(ALL_KEYS, ranges)) == [
         (KeyRange(b"", b"a"), 2),
@@ -40,7 +40,7 @@ def test_a_range_gets_what_others_leave_of_it_on_both_sides() -> None:
     ]
 
 
-def test_the_work_does_not_grow_with_the_square_of_the_ranges() -> None:
+def test_key_assignment_is_not_quadratic() -> None:
     bounds = [number.to_bytes(4, "big") for number in range(40_001)]
     ranges = [KeyRange(bounds[n], bounds[n + 1]) for n in range(40_000)]
     keys = KeySet(tuple(ranges[::2]))
@@ -59,7 +59,7 @@ def test_the_work_does_not_grow_with_the_square_of_the_ranges() -> None:
     assert steps < 40_000 * 40
 
 
-def test_what_many_regions_leave_uncovered_takes_few_steps(
+def test_coverage_of_many_skipped_regions_needs_few_subtractions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     here, there = Peer(1, 1), Peer(2, 2)

@@ -1,4 +1,4 @@
-"""Backups that meet locks: waiting for them, and deciding them."""
+"""Test waiting for and resolving transaction locks during a backup."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_locks_are_waited_for(tmp_path: Path) -> None:
     assert len(files_of(tmp_path / "r", "b")) == 2
 
 
-def test_patience_ends(tmp_path: Path) -> None:
+def test_waiting_for_locks_times_out(tmp_path: Path) -> None:
     time = Time()
     with TikvStore(tmp_path / "store") as tikv:
         two_regions(tikv, tmp_path)
@@ -82,7 +82,7 @@ def test_patience_ends(tmp_path: Path) -> None:
     assert len(listener.failed) == 4
 
 
-def test_what_was_collected_while_locks_were_waited_for_is_not_read(
+def test_range_fails_if_gc_passes_end_ts_during_the_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stored_safe_point, "fallback_safe_point", lambda *_: 101)
@@ -108,7 +108,7 @@ def test_waiting_can_be_interrupted(tmp_path: Path) -> None:
     assert time.now < 4
 
 
-def test_a_region_that_changes_meanwhile_fails(tmp_path: Path) -> None:
+def test_region_that_changes_during_the_wait_fails(tmp_path: Path) -> None:
     time = Time()
     with TikvStore(tmp_path / "store") as tikv:
         two_regions(tikv, tmp_path)
@@ -125,7 +125,7 @@ def test_a_region_that_changes_meanwhile_fails(tmp_path: Path) -> None:
     assert [error.kind for error in report.errors] == ["epoch_not_match"]
 
 
-def test_a_region_that_splits_meanwhile_is_read_as_its_parts(tmp_path: Path) -> None:
+def test_region_that_splits_during_the_wait_is_read_in_pieces(tmp_path: Path) -> None:
     time = Time()
     with TikvStore(tmp_path / "store") as tikv:
         two_regions(tikv, tmp_path)
@@ -149,7 +149,7 @@ def test_a_region_that_splits_meanwhile_is_read_as_its_parts(tmp_path: Path) -> 
     assert (report.ranges.total, report.ranges.done, report.ranges.failed) == (2, 2, 0)
 
 
-def test_a_region_that_leaves_meanwhile_is_not_read(
+def test_region_that_moves_away_during_the_wait_is_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its lock is gone by then, but the store is no longer to be read for it."""
@@ -186,7 +186,7 @@ def half_committed(tmp_path: Path) -> Path:
     return tikv.path
 
 
-def test_locks_are_decided_and_reported(half_committed: Path, tmp_path: Path) -> None:
+def test_locks_are_resolved_and_reported(half_committed: Path, tmp_path: Path) -> None:
     report = backup(half_committed, tmp_path / "r", end_ts=50, name="b", resolve_locks=True)
     assert (report.status, report.total_kvs) == ("ok", 2)
     assert report.decided_locks == (DecidedLock(b"z", b"a", 10, 20),)
@@ -198,7 +198,7 @@ def test_locks_are_decided_and_reported(half_committed: Path, tmp_path: Path) ->
     assert [error.kind for error in without.errors] == ["key_is_locked"]
 
 
-def test_the_primary_may_lie_where_nothing_changed(half_committed: Path, tmp_path: Path) -> None:
+def test_primary_key_is_found_in_an_unchanged_range(half_committed: Path, tmp_path: Path) -> None:
     options = {"end_ts": 70, "resolve_locks": True, "name": "b"}
     report = backup(half_committed, tmp_path / "r", start_ts=55, **options)
     # Committed at 20, so it belongs to an earlier window; but it is decided, and no longer blocks.
@@ -206,7 +206,7 @@ def test_the_primary_may_lie_where_nothing_changed(half_committed: Path, tmp_pat
     assert [lock.commit_ts for lock in report.decided_locks] == [20]
 
 
-def test_a_resumed_run_keeps_what_was_decided(half_committed: Path, tmp_path: Path) -> None:
+def test_resumed_backup_keeps_the_resolved_locks(half_committed: Path, tmp_path: Path) -> None:
     options = {"end_ts": 50, "resolve_locks": True, "name": "b", "jobs": 1, "batch_size": 1}
     with TikvStore(half_committed) as tikv:
         tikv.must_prewrite_put(b"c", b"v", b"c", 40)

@@ -1,4 +1,4 @@
-"""Ranges that wait for locks which a cluster resolves: read again until this store shows it."""
+"""Test that locked ranges are retried until the store has applied the cluster's resolution."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Store:
         return RunResult(done=len(ranges), done_ranges=ranges)
 
 
-def test_reads_again_until_the_store_shows_what_the_cluster_did() -> None:
+def test_retries_until_the_store_applies_the_lock_resolution() -> None:
     time, store = Time(), Store(lag=3)
     failed = RangeFailure(_range(3), "corruption", "damaged")
     result = RunResult(done=5, failures=[*_locked(1, 2), failed])
@@ -61,7 +61,7 @@ def test_reads_again_until_the_store_shows_what_the_cluster_did() -> None:
     assert 0 < time.now < 2
 
 
-def test_gives_up_on_a_store_that_does_not_follow() -> None:
+def test_retries_time_out_if_the_store_never_catches_up() -> None:
     time, store = Time(), Store(lag=1000)
     timeout = Timeout(60, time.clock, time.pause)
     result = RunResult(failures=_locked(1))
@@ -72,7 +72,7 @@ def test_gives_up_on_a_store_that_does_not_follow() -> None:
     assert 60 <= time.now < 66
 
 
-def test_ends_when_the_run_is_called_off() -> None:
+def test_retries_stop_on_cancellation() -> None:
     time, store = Time(), Store(lag=1000)
     timeout = Timeout(60, time.clock, time.pause)
     result = RunResult(failures=_locked(1))
@@ -82,7 +82,7 @@ def test_ends_when_the_run_is_called_off() -> None:
     assert time.now < 7
 
 
-def test_another_cluster_is_asked_for_nothing(tmp_path: Path) -> None:
+def test_locks_are_not_resolved_in_another_cluster(tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         held = Lock("P", b"\x01", cluster.now() - HOUR, short_value=b"v")
         cluster.lock(b"\x01", held)

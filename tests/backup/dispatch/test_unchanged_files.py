@@ -1,4 +1,4 @@
-"""What an incremental backup leaves unread never holds what it must tell."""
+"""Test that an incremental backup never skips a file or range that has changes."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def fill(data: st.DataObject, history: History, tikv: TikvStore) -> None:
 @pytest.mark.thorough
 @settings(max_examples=rounds(6, 400), suppress_health_check=list(HealthCheck))
 @given(histories(max_steps=20), st.data())
-def test_leaving_out_what_is_unchanged_changes_nothing(
+def test_skipping_unchanged_files_does_not_alter_the_result(
     history: History, data: st.DataObject
 ) -> None:
     deletions_count = data.draw(st.booleans())
@@ -184,7 +184,7 @@ def test_a_file_of_old_versions_is_left_out_with_its_range(source: Source) -> No
     ],
     ids=lambda wrong: ",".join(f"{k}={v.hex()}" for k, v in wrong.items()),
 )
-def test_properties_that_do_not_hold_make_a_file_changed(
+def test_file_with_invalid_properties_counts_as_changed(
     source: Source, wrong: dict[str, bytes]
 ) -> None:
     found = changes_with(source, SOUND | wrong)
@@ -193,7 +193,7 @@ def test_properties_that_do_not_hold_make_a_file_changed(
 
 
 @pytest.mark.parametrize("missing", ["tikv.min_ts", "tikv.max_ts"])
-def test_a_file_without_timestamps_is_changed(source: Source, missing: str) -> None:
+def test_file_without_timestamp_properties_counts_as_changed(source: Source, missing: str) -> None:
     found = changes_with(source, {name: v for name, v in SOUND.items() if name != missing})
     assert len(found.ranges) == 1
 
@@ -207,7 +207,7 @@ def test_a_file_without_timestamps_is_changed(source: Source, missing: str) -> N
     ],
     ids=lambda wrong: next(iter(wrong)),
 )
-def test_a_file_that_may_hide_others_stays_in_the_view(
+def test_file_that_may_have_deletes_stays_in_the_snapshot(
     source: Source, wrong: dict[str, bytes]
 ) -> None:
     found = changes_with(source, SOUND | wrong)
@@ -215,7 +215,7 @@ def test_a_file_that_may_hide_others_stays_in_the_view(
     assert not found.ranges
 
 
-def test_a_file_whose_properties_are_damaged_is_changed(source: Source) -> None:
+def test_file_with_corrupt_properties_counts_as_changed(source: Source) -> None:
     changes_with(source, SOUND)
     (path,) = (source.db_dir / f.name for f in source.live_files() if f.family == "write")
     content = bytearray(path.read_bytes())
@@ -228,7 +228,7 @@ def test_a_file_whose_properties_are_damaged_is_changed(source: Source) -> None:
     assert len(find_changes(source, plan.ranges, 20, 30).ranges) == 1
 
 
-def test_a_lock_keeps_its_range(tmp_path: Path) -> None:
+def test_range_with_a_lock_is_not_skipped(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         tikv.must_prewrite_put(b"k", b"v", b"k", 15)
     with Source(SourceOptions(tmp_path / "store")) as source:
@@ -236,7 +236,7 @@ def test_a_lock_keeps_its_range(tmp_path: Path) -> None:
         assert len(find_changes(source, plan.ranges, 20, 30).ranges) == 1
 
 
-def test_time_slices_are_read_alone_and_exactly(tmp_path: Path) -> None:
+def test_incremental_time_ranges_match_the_expected_checksums(tmp_path: Path) -> None:
     store = tmp_path / "store"
     sizes = map(str, (20_000, 60, 4, 7, 8, 0, 20))
     subprocess.run([bench_tool("tikvgen"), store, *sizes], check=True, capture_output=True)

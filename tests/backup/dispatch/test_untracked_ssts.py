@@ -1,4 +1,4 @@
-"""A MANIFEST cut exactly between two records never gives a thinner backup."""
+"""Test that a MANIFEST truncated between two records never causes silent data loss."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def boundaries(manifest: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("name", some("mvcc-long", soak=("mvcc-short",)))
-def test_a_cut_between_records_is_refused_or_harmless(name: str, tmp_path: Path) -> None:
+def test_manifest_truncated_between_records_is_rejected_or_harmless(
+    name: str, tmp_path: Path
+) -> None:
     line = read_oracle(require_shared() / "stores" / f"{name}.oracle")[3]
     store = copy(name, tmp_path)
     manifest = manifest_of(store)
@@ -54,7 +56,7 @@ def test_a_cut_between_records_is_refused_or_harmless(name: str, tmp_path: Path)
     assert refused
 
 
-def test_a_half_written_file_is_no_obstacle(tmp_path: Path) -> None:
+def test_half_written_sst_file_is_ignored(tmp_path: Path) -> None:
     line = read_oracle(require_shared() / "stores" / "mvcc-long.oracle")[3]
     store = copy("mvcc-long", tmp_path)
     largest = max(store.glob("*.sst"), key=lambda path: path.stat().st_size)

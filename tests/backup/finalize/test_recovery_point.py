@@ -1,4 +1,4 @@
-"""What proves how late a cluster was when its store was backed up, and what does not."""
+"""Test which evidence is accepted for a backup's recovery point."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def backup(folder: Path, name: str, *options: object) -> Outcome:
     return outcome
 
 
-def test_an_idle_store_is_as_late_as_the_backup_before(tmp_path: Path) -> None:
+def test_idle_store_keeps_the_previous_recovery_point(tmp_path: Path) -> None:
     """The newest commits are gone, as those of a dropped table are, and nobody wrote since."""
     with TikvStore(tmp_path / "store") as store:
         store.set_regions([(2, b"", b"", 3)])
@@ -46,7 +46,7 @@ def test_an_idle_store_is_as_late_as_the_backup_before(tmp_path: Path) -> None:
     assert [pair["key"] for pair in latest.document["pairs"]] == [b"kept".hex().upper()]
 
 
-def test_a_clock_hours_behind_makes_no_newest_backup(tmp_path: Path) -> None:
+def test_backup_with_a_clock_hours_behind_does_not_become_latest(tmp_path: Path) -> None:
     """What is asked for as of now is as of long ago, and collection took what was there then."""
     with TikvStore(tmp_path / "store") as store:
         store.set_regions([(2, b"", b"", 3)])

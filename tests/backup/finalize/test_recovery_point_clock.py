@@ -1,4 +1,4 @@
-"""Ends that are now, or yet to come: what is committed before them and comes later is not lost."""
+"""Test that no commits are lost if the end timestamp is very recent or in the future."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def shown(store: TikvStore, name: str) -> dict[bytes, bytes]:
     return chain_shows(store.path.with_name("repo"), name)
 
 
-def test_a_write_that_was_on_its_way_is_in_the_next_backup(store: TikvStore, clock: Clock) -> None:
+def test_in_flight_write_is_in_the_next_backup(store: TikvStore, clock: Clock) -> None:
     on_its_way = clock.ts(-40)
     back_up(store, "one", "--incremental", *BY_TIMESTAMPS)
     put(store, b"late", on_its_way)
@@ -96,7 +96,7 @@ def test_a_write_that_was_on_its_way_is_in_the_next_backup(store: TikvStore, clo
 @pytest.mark.parametrize(
     ("kind", "how"), [((), ""), (("--incremental",), "merge"), (("--incremental",), "copy")]
 )
-def test_what_is_committed_before_an_end_to_come_is_in_the_next_backup(
+def test_commit_before_a_future_end_ts_is_in_the_next_backup(
     store: TikvStore,
     clock: Clock,
     kind: tuple[str, ...],
@@ -118,7 +118,7 @@ def test_what_is_committed_before_an_end_to_come_is_in_the_next_backup(
     assert shown(store, "three") == store_shows(store.path)
 
 
-def test_a_clock_that_was_wrong_once_does_no_harm(store: TikvStore, clock: Clock) -> None:
+def test_chain_recovers_from_a_clock_that_was_ahead(store: TikvStore, clock: Clock) -> None:
     """It was a day ahead, and so was the end of that backup; then it was set right."""
     clock.ahead = 24 * HOUR
     back_up(store, "ahead", "--incremental")
@@ -134,7 +134,7 @@ def test_a_clock_that_was_wrong_once_does_no_harm(store: TikvStore, clock: Clock
     assert shown(store, "next") == store_shows(store.path)
 
 
-def test_a_window_of_a_time_ago_begins_where_the_backup_before_ended(
+def test_relative_start_ts_continues_from_the_previous_backup(
     store: TikvStore, clock: Clock
 ) -> None:
     back_up(store, "full", "--end-ts", "-24h")

@@ -1,7 +1,7 @@
-"""What a store's raft log leaves open at one backup is right in the next one of the chain.
+"""Test that Raft log entries with an unknown outcome are corrected by the next backup.
 
-A store that lost its power is backed up as it is found; then it is started again, and the cluster
-has decided. Each backup is one of region maps, stores and options as users give them.
+A store is backed up after a power loss. It is then restarted, and the cluster commits or discards
+the entries. The backups use Region maps, stores and options as a user would.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ EASY = ("taken for committed, and it was", 1, 0, "all", True, "")
 @pytest.mark.parametrize(
     ("why", "committed", "lag", "mode", "stays", "how"), some(*FOUND, soak=(EASY,))
 )
-def test_the_next_backup_has_what_was_committed_and_nothing_else(
+def test_next_backup_has_exactly_the_committed_writes(
     tmp_path: Path,
     map_file: Path,
     why: str,
@@ -108,7 +108,7 @@ def test_the_next_backup_has_what_was_committed_and_nothing_else(
     assert chain_shows(repository, "three") == OLD | LATER | (ACKED if stays else {}), why
 
 
-def test_the_next_backup_has_what_a_minority_did_not_know(tmp_path: Path) -> None:
+def test_next_backup_has_the_writes_that_a_minority_missed(tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     first, acked = write(b"old", 1, b"1"), write(b"acked", 3, b"2")
     behind = made(tmp_path / "behind", Log([first], 1))
@@ -121,7 +121,7 @@ def test_the_next_backup_has_what_a_minority_did_not_know(tmp_path: Path) -> Non
     assert chain_shows(repository, "three") == OLD | ACKED
 
 
-def test_a_backup_that_is_taken_up_again_reads_anew_what_the_log_left_open(tmp_path: Path) -> None:
+def test_resumed_backup_rereads_ranges_with_an_undecided_raft_log(tmp_path: Path) -> None:
     """One range was done, and one failed on a lock; then the store was started again."""
     left, right = region(1, b"", b"m"), region(2, b"m", b"")
     old, acked = write(b"a-old", 1, b"1"), write(b"acked", 3, b"2")
@@ -141,9 +141,7 @@ def test_a_backup_that_is_taken_up_again_reads_anew_what_the_log_left_open(tmp_p
     assert chain_shows(repository, "b") == {b"a-old": b"1", b"acked": b"2"}
 
 
-def test_prune_keeps_the_backup_that_has_more_though_it_is_older(
-    tmp_path: Path, map_file: Path
-) -> None:
+def test_prune_keeps_an_older_backup_that_has_more_writes(tmp_path: Path, map_file: Path) -> None:
     """Writes of before the older one's end are above the commit index when the later is taken."""
     repository = tmp_path / "repo"
     log = [write(b"old", 1, b"1"), write(b"acked", 3, b"2")]

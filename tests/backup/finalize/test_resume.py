@@ -1,4 +1,4 @@
-"""Backups that are cut short, and taken up again once their store has gone on."""
+"""Test resuming an interrupted backup after its store has changed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def begin(nights: Nights, name: str, minute: float, **options: Any) -> None:
     assert 0 < report.ranges.done < len(REGIONS)
 
 
-def test_rows_that_came_in_between_are_in_the_next_backup(
+def test_rows_imported_before_resuming_are_in_the_next_backup(
     nights: Nights,
 ) -> None:
     """Ranges that were done by then lack them, and timestamps tell nothing of them."""
@@ -64,7 +64,7 @@ def test_rows_that_came_in_between_are_in_the_next_backup(
     assert nights.shown("three") == nights.there
 
 
-def test_what_is_written_after_its_end_changes_nothing(nights: Nights) -> None:
+def test_writes_after_end_ts_do_not_affect_a_resumed_backup(nights: Nights) -> None:
     for key in keys(0):
         nights.put(key, 1)
     nights.back_up("one", 2)
@@ -102,7 +102,7 @@ def take_up(nights: Nights, name: str, minute: float, *given: object) -> Outcome
     )
 
 
-def test_it_goes_on_from_the_base_that_it_was_begun_with(nights: Nights) -> None:
+def test_resumed_backup_requires_its_original_base(nights: Nights) -> None:
     """Prune leaves that where it is; what it was merged into since is another one."""
     for number in range(2):
         for key in keys(number):
@@ -124,7 +124,7 @@ def test_it_goes_on_from_the_base_that_it_was_begun_with(nights: Nights) -> None
     assert nights.shown("anew") == nights.there
 
 
-def test_raw_pairs_are_of_one_moment(tmp_path: Path) -> None:
+def test_resumed_rawkv_backup_is_of_a_single_store_state(tmp_path: Path) -> None:
     """They have no timestamps that would tell what was there before."""
     store, repository = tmp_path / "store", tmp_path / "repo"
     options = {"is_raw": True, "end_ts": at(5), "name": "b", "batch_size": 1}
@@ -144,7 +144,7 @@ def test_raw_pairs_are_of_one_moment(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rounds", [0, 3])
-def test_nothing_is_kept_of_a_store_that_was_put_back(nights: Nights, rounds: int) -> None:
+def test_checkpoints_are_discarded_if_the_store_was_reverted(nights: Nights, rounds: int) -> None:
     """What earlier runs read was never written, as far as the older copy knows."""
     for key in keys(0):
         nights.put(key, 1)
@@ -169,7 +169,7 @@ def test_nothing_is_kept_of_a_store_that_was_put_back(nights: Nights, rounds: in
     assert nights.shown("one") == there
 
 
-def test_damage_of_its_base_does_not_matter_where_all_rows_are_gone(
+def test_corrupt_base_is_harmless_where_all_rows_are_deleted(
     nights: Nights,
 ) -> None:
     """Those ranges are taken in full, of which there is no file then."""

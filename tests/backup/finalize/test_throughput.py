@@ -1,4 +1,4 @@
-"""What a run's report keeps of how fast it went."""
+"""Test the throughput statistics in a backup's report."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def done(number: int, size: int, scan: float = 0.0, save: float = 0.0) -> DoneRa
     return DoneRange(ranged(number), 1, size, size, (), PhaseSeconds(9.0, scan, save))
 
 
-def test_bytes_count_once_for_the_time_that_they_took() -> None:
+def test_bytes_are_spread_over_the_time_spent_reading_them() -> None:
     clock = Clock()
     notes = PaceNotes(clock)
     notes.range_started(0, ranged(1))
@@ -62,7 +62,7 @@ def test_a_range_that_is_read_again_counts_once() -> None:
     assert notes.pace.plain_bytes == (25,)
 
 
-def test_notes_stay_few_however_long_a_run_takes() -> None:
+def test_history_size_is_bounded_for_long_backups() -> None:
     clock = Clock()
     notes = PaceNotes(clock)
     for hour in range(400):
@@ -75,7 +75,7 @@ def test_notes_stay_few_however_long_a_run_takes() -> None:
     assert [slow.region_id for slow in pace.slowest] == list(range(399, 389, -1))
 
 
-def test_the_slowest_ranges_are_those_of_the_longest_scan_and_save() -> None:
+def test_slowest_ranges_are_ranked_by_scan_plus_save_time() -> None:
     notes = PaceNotes(Clock())
     for number, scan, save in ((1, 1.0, 1.0), (2, 0.5, 2.5), (3, 1.5, 0.0)):
         notes.range_done(0, done(number, 1, scan, save))

@@ -1,4 +1,4 @@
-"""Incremental backups find where to go on, and say why where they cannot."""
+"""Test how an incremental backup selects its base, and the reasons given if there is none."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def follow(store: Path, repository: Path, end_ts: int, **options: Any) -> Report
     return backup(store, repository, incremental=True, end_ts=end_ts, **options)
 
 
-def test_a_chain_goes_on_where_it_ended(store: Path, tmp_path: Path) -> None:
+def test_incremental_backup_starts_where_the_chain_ends(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     first = follow(store, repository, day(2))
     assert (first.start_ts, first.total_kvs, first.base) == (0, 2, "")
@@ -54,7 +54,7 @@ def test_a_chain_goes_on_where_it_ended(store: Path, tmp_path: Path) -> None:
     assert third.name.endswith("-incr")
 
 
-def test_a_backup_that_failed_or_is_damaged_is_no_base(store: Path, tmp_path: Path) -> None:
+def test_failed_or_corrupt_backup_is_not_a_base(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     first = follow(store, repository, day(2))
     second = follow(store, repository, day(3))
@@ -65,7 +65,7 @@ def test_a_backup_that_failed_or_is_damaged_is_no_base(store: Path, tmp_path: Pa
     assert follow(store, repository, day(5)).base == first.name
 
 
-def test_one_that_lacks_files_is_no_base(store: Path, tmp_path: Path) -> None:
+def test_backup_with_missing_files_is_not_a_base(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     first = follow(store, repository, day(2))
     second = follow(store, repository, day(3))
@@ -77,7 +77,7 @@ def test_one_that_lacks_files_is_no_base(store: Path, tmp_path: Path) -> None:
     assert f"{first.name} is corrupt: 1 of its" in report.note
 
 
-def test_a_chain_begins_anew_when_its_full_backup_is_old(store: Path, tmp_path: Path) -> None:
+def test_new_chain_starts_when_the_full_backup_is_old(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     kinds = [
         follow(store, repository, day(number), full_every=3 * 86400).start_ts == 0
@@ -86,16 +86,14 @@ def test_a_chain_begins_anew_when_its_full_backup_is_old(store: Path, tmp_path: 
     assert kinds == [True, False, False, True, False, False, True, False]
 
 
-def test_what_ends_no_later_is_refused(store: Path, tmp_path: Path) -> None:
+def test_end_ts_not_after_the_newest_backup_is_rejected(store: Path, tmp_path: Path) -> None:
     follow(store, tmp_path / "r", day(3))
     for end_ts in (day(3), day(2)):
         with pytest.raises(UsageError, match="nothing to back up"):
             follow(store, tmp_path / "r", end_ts)
 
 
-def test_nothing_builds_on_a_backup_that_ended_ahead_of_its_time(
-    store: Path, tmp_path: Path
-) -> None:
+def test_backup_with_a_future_end_ts_is_not_a_base(store: Path, tmp_path: Path) -> None:
     """Commits that came after it lie before its end, and no later one would bring them."""
     tomorrow = parse_timestamp("now") + compose(DAY_MS)
     first = follow(store, tmp_path / "r", tomorrow)
@@ -114,13 +112,13 @@ def test_another_range_or_cluster_is_refused(store: Path, tmp_path: Path) -> Non
         follow(other, tmp_path / "r", day(4))
 
 
-def test_a_raw_backup_is_no_base(store: Path, tmp_path: Path) -> None:
+def test_rawkv_backup_is_not_a_base_for_transactional_data(store: Path, tmp_path: Path) -> None:
     backup(store, tmp_path / "r", end_ts=day(1), is_raw=True, name="raw")
     with pytest.raises(UsageError, match="raw holds raw data"):
         follow(store, tmp_path / "r", day(4))
 
 
-def test_stores_side_by_side_each_follow_their_own(tmp_path: Path) -> None:
+def test_each_store_in_a_repository_has_its_own_chain(tmp_path: Path) -> None:
     stores = [make_store(tmp_path / f"store-{number}", number) for number in (1, 2)]
     for number, store in enumerate(stores):
         first = follow(store, tmp_path / "r", day(2 + number), name=f"full-{number}")
@@ -130,12 +128,12 @@ def test_stores_side_by_side_each_follow_their_own(tmp_path: Path) -> None:
         assert report.base == f"full-{number}"
 
 
-def test_a_start_of_its_own_is_refused(store: Path, tmp_path: Path) -> None:
+def test_incremental_with_start_ts_is_rejected(store: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--incremental cannot be used with"):
         follow(store, tmp_path / "r", day(4), start_ts=5)
 
 
-def test_a_window_that_gc_reaches_into_is_compared(store: Path, tmp_path: Path) -> None:
+def test_data_is_compared_with_the_base_if_gc_passed_start_ts(store: Path, tmp_path: Path) -> None:
     follow(store, tmp_path / "r", day(3), gc_safe_point=day(3))
     held = follow(store, tmp_path / "r", day(5), gc_safe_point=day(3), name="held")
     assert (held.start_ts, held.notes) == (day(3), ())
@@ -155,7 +153,7 @@ def test_a_window_that_gc_reaches_into_is_compared(store: Path, tmp_path: Path) 
         backup(store, tmp_path / "r", end_ts=day(6), gc_safe_point=day(6) + 1, name="full")
 
 
-def test_the_one_begun_last_is_taken_up_again(store: Path, tmp_path: Path) -> None:
+def test_most_recently_started_backup_is_resumed(store: Path, tmp_path: Path) -> None:
     repository = tmp_path / "r"
     follow(store, repository, day(2))
     stopped = take_backup(

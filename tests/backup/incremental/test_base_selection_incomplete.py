@@ -1,6 +1,6 @@
-"""Backups that have less than others take no other one's place: as a base, newest, or for prune.
+"""Test that a backup with fewer keys never replaces a complete one as base, latest or in prune.
 
-Nor do those that cannot go together: of another encryption key, of other tables, of no base at all.
+The same applies to backups with another encryption key, with other tables, or without a base.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def test_a_full_backup_with_gaps_does_not_become_the_base_of_another_chain(site:
     assert chain_shows(site.repository) == there
 
 
-def test_the_newest_is_one_that_has_all_keys(site: Site) -> None:
+def test_latest_is_the_newest_backup_that_has_all_keys(site: Site) -> None:
     assert site.back_up("whole", 3).code == 0
     there = store_shows(site.store)
     site.move(LEFT)
@@ -109,7 +109,7 @@ def test_the_newest_is_one_that_has_all_keys(site: Site) -> None:
     assert site.names == {"whole", "gaps"}
 
 
-def test_a_region_that_comes_back_is_whole_again(site: Site) -> None:
+def test_region_that_returns_to_the_store_is_complete_again(site: Site) -> None:
     """What it has of the time in which it was elsewhere came with it."""
     assert site.back_up("one", 3, "--incremental").code == 0
     site.move(LEFT)
@@ -140,7 +140,7 @@ def test_each_encryption_key_has_a_chain_of_its_own(site: Site) -> None:
         assert base[number] in done.stdout
 
 
-def test_nothing_can_be_restored_from_a_window_that_begins_nowhere(site: Site) -> None:
+def test_incremental_backup_without_a_base_cannot_be_restored(site: Site) -> None:
     assert site.back_up("base", 3).code == 0
     site.change(4, b"a1")
     done = site.back_up("orphan", 6, "--start-ts", at(3.5))
@@ -151,7 +151,7 @@ def test_nothing_can_be_restored_from_a_window_that_begins_nowhere(site: Site) -
     assert chain_shows(site.repository, "next") == store_shows(site.store)
 
 
-def test_prune_keeps_the_newest_of_each_choice_of_tables(tmp_path: Path) -> None:
+def test_prune_keeps_the_newest_backup_of_each_table_filter(tmp_path: Path) -> None:
     store, tidb = opened(tmp_path / "store")
     tidb.create_database("shop")
     for name in ("customers", "orders"):
@@ -185,7 +185,7 @@ def test_prune_keeps_the_newest_of_each_choice_of_tables(tmp_path: Path) -> None
     assert left == {"all", "again"}
 
 
-def test_a_chain_goes_on_where_it_was_put_and_as_it_is_called_there(site: Site) -> None:
+def test_chain_continues_after_it_is_moved_and_renamed(site: Site) -> None:
     for number in range(2):
         site.change(number * 2 + 2, b"a%d" % number)
         assert site.back_up(f"b{number}", number * 2 + 3, "--incremental").code == 0

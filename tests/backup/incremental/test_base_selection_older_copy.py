@@ -1,4 +1,4 @@
-"""An older copy of a store is backed up after the store itself: it takes no newer one's place."""
+"""Test that a backup of an older copy of a store does not supersede a backup with newer data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def put(store: TikvStore, keys: range, seconds_ago: int) -> None:
 
 
 @pytest.mark.parametrize("window", [("--end-ts", "-4m"), ("--end-ts", "-4m", "--full-every", "1s")])
-def test_latest_stays_what_the_store_had(tmp_path: Path, window: tuple[str, ...]) -> None:
+def test_backup_of_an_older_copy_does_not_become_latest(
+    tmp_path: Path, window: tuple[str, ...]
+) -> None:
     own, copy, at = tmp_path / "own", tmp_path / "copy", ("--storage", tmp_path / "repo")
     with TikvStore(own) as store:
         store.set_regions([(2, b"", b"", 3)])

@@ -1,10 +1,10 @@
-"""Random stores over some nights: the newest backup of the chain shows what the store shows.
+"""Test that the newest backup of a chain matches the store after random operations.
 
-Between two backups a store is written to, collected, compacted, started again and imported into,
-and the repository is merged, copied, pruned, and its folders are renamed. Regions may be elsewhere
-for a night or two: a backup has what is here.
+Between backups, the store gets writes, GC, compactions, restarts and imports. The repository is
+merged, copied and pruned, and its directories are renamed. Regions may move to other stores for a
+backup or two; a backup has only the Regions on this store.
 
-It is for soaks: each thing that happens here has tests of its own.
+This is a soak test: each operation also has its own tests.
 """
 
 from __future__ import annotations
@@ -120,9 +120,7 @@ class Life:
 
 
 @pytest.mark.parametrize(("seed", "is_held"), some(soak=tuple(product(range(200), (True, False)))))
-def test_the_newest_backup_shows_what_the_store_shows(
-    tmp_path: Path, seed: int, is_held: bool
-) -> None:
+def test_newest_backup_matches_the_store(tmp_path: Path, seed: int, is_held: bool) -> None:
     rng = random.Random(seed)
     nights = Nights(tmp_path, sst_max_size=rng.choice((1, 1 << 20)))
     life = Life(nights, rng, is_held=is_held)

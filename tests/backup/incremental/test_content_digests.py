@@ -1,4 +1,4 @@
-"""Ranges that are compared are those of which a base knows the sum of what it shows."""
+"""Test that compared ranges are split to match the ranges of the base backup's digests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def range_of(cut: Cut, *, is_compared: bool) -> BackupRange:
 
 
 @given(cuts, cuts, st.sets(st.integers(0, CELLS)), st.sets(st.integers(0, CELLS)))
-def test_what_is_compared_is_cut_as_the_sums_of_its_base_are(
+def test_compared_ranges_are_split_to_match_the_base_digests(
     known: list[Cut], asked: list[Cut], left_out: set[int], by_timestamps: set[int]
 ) -> None:
     known = [cut for number, cut in enumerate(known) if number not in left_out]

@@ -1,4 +1,4 @@
-"""Raw pairs without timestamps: random rounds of changes, backed up incrementally, come back."""
+"""Test incremental backup and restore of RawKV data without timestamps."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def check(pairs: Pairs, repository: Path, name: str, load: RegionMapLoader) -> N
 
 @pytest.mark.parametrize("seed", range(rounds(1, 40)))
 @pytest.mark.parametrize("api_version", some(API_V1TTL, soak=(API_V1,)))
-def test_rounds_of_changes_come_back(tmp_path: Path, seed: int, api_version: int) -> None:
+def test_random_changes_are_restored(tmp_path: Path, seed: int, api_version: int) -> None:
     rng = random.Random(seed)
     pairs = Pairs(tmp_path / "store", rng, api_version)
     repository = tmp_path / "repo"
@@ -152,7 +152,7 @@ def test_rounds_of_changes_come_back(tmp_path: Path, seed: int, api_version: int
     assert restored(repository, tmp_path / "next", "next") == pairs.live()
 
 
-def test_only_what_has_changed_is_written(tmp_path: Path) -> None:
+def test_only_changed_ranges_are_written(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(0), API_V1)
     repository = tmp_path / "repo"
     with TikvStore(pairs.path) as store:
@@ -174,7 +174,7 @@ def test_only_what_has_changed_is_written(tmp_path: Path) -> None:
     assert KeyRange(b"", b"") not in [each.keys for each in report.covered]
 
 
-def test_a_resumed_one_is_as_of_one_state_of_the_store(tmp_path: Path) -> None:
+def test_resumed_backup_is_of_a_single_store_state(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(5), API_V1)
     same, changed, borders = tmp_path / "same", tmp_path / "changed", (b"c", b"e", b"g", b"i", b"k")
 
@@ -202,7 +202,7 @@ def test_a_resumed_one_is_as_of_one_state_of_the_store(tmp_path: Path) -> None:
     assert restored(changed, tmp_path / "to-changed", "b") == later
 
 
-def test_another_backup_with_the_same_end_changes_nothing(tmp_path: Path) -> None:
+def test_backup_with_the_same_end_ts_does_not_replace_the_base(tmp_path: Path) -> None:
     """Its pairs are as of when it was taken, whatever end it was given."""
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
     repository, first = tmp_path / "repo", pairs.now
@@ -222,7 +222,7 @@ def test_another_backup_with_the_same_end_changes_nothing(tmp_path: Path) -> Non
         plan_deletion(storage, ["full"], 0.0)
 
 
-def test_what_was_deleted_does_not_come_back_where_a_report_is_lost(tmp_path: Path) -> None:
+def test_deleted_keys_do_not_reappear_if_a_report_is_lost(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
     repository = tmp_path / "repo"
     for name, value in (("full", b"v"), ("next", None)):
@@ -238,7 +238,7 @@ def test_what_was_deleted_does_not_come_back_where_a_report_is_lost(tmp_path: Pa
     assert "its report.json, which records the covered keys, is missing" in answer.remark
 
 
-def test_encrypted_ones_are_compared_with_their_key_only(tmp_path: Path) -> None:
+def test_digests_depend_on_the_encryption_key(tmp_path: Path) -> None:
     pairs = Pairs(tmp_path / "store", random.Random(1), API_V1)
     with TikvStore(pairs.path) as store:
         store.put_raw(b"a", b"v")

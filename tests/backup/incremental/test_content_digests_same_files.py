@@ -1,4 +1,4 @@
-"""What is in the very same files as at the base's time is known to show the same, and not read."""
+"""Test that a range is not read if its SST files are unchanged since the base backup."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def nights(tmp_path: Path) -> Nights:
     return made
 
 
-def test_only_what_has_other_files_is_read(nights: Nights, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_ranges_with_different_sst_files_are_read(
+    nights: Nights, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with inline():
         scans = Scans(monkeypatch)
         nights.back_up("one", 10)

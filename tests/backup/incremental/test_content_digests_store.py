@@ -1,4 +1,4 @@
-"""A base is not read while the store itself still shows what it has, and is read once not."""
+"""Test that the base backup is read only if the store no longer has the same old versions."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def compacted_night(nights, name, minute):
     return report
 
 
-def test_night_after_night_no_base_is_read(nights, base_scans):
+def test_base_is_not_read_for_ordinary_changes(nights, base_scans):
     assert compacted_night(nights, "two", 20).total_kvs == 3
     assert nights.shown() == nights.there
     nights.put(b"k2", 22)
@@ -56,21 +56,21 @@ def test_night_after_night_no_base_is_read(nights, base_scans):
         pytest.param(lambda nights: nights.drop(b"k8", b"l"), id="dropped"),
     ],
 )
-def test_the_base_is_read_where_the_past_has_changed(nights, base_scans, traceless):
+def test_base_is_read_if_old_versions_have_changed(nights, base_scans, traceless):
     traceless(nights)
     compacted_night(nights, "two", 20)
     assert nights.shown() == nights.there
     assert base_scans
 
 
-def test_a_key_is_gone_whose_delete_was_collected_behind_a_fence(nights):
+def test_key_with_a_gc_fence_and_a_collected_delete_is_omitted(nights):
     fenced = write_record(b"P", at(1) - 1, b"v") + b"RF" + at(14).to_bytes(8, "big")
     nights.store.write_record(b"k5", at(1), fenced)
     compacted_night(nights, "two", 20)
     assert nights.there.keys() - nights.shown().keys() == {b"k5"}
 
 
-def test_files_of_a_try_that_proved_nothing_are_gone(nights):
+def test_files_are_deleted_after_a_digest_mismatch(nights):
     with nights.store.batched():
         for number in range(3000):
             nights.put(b"n%04d" % number, 13)

@@ -1,4 +1,4 @@
-"""Garbage collection is held back at PD for as long as a backup, and the next one, need it."""
+"""Test that a service GC safe point in PD protects the current and the next backup."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def held_in(cluster: Cluster) -> list[tuple[int, int]]:
     return list(cluster.placement.service_safe_points.values())
 
 
-def test_it_is_held_from_the_start_and_then_for_the_next_one(tmp_path: Path) -> None:
+def test_safe_point_protects_this_backup_and_then_the_next(tmp_path: Path) -> None:
     told: list[str] = []
     with Cluster(tmp_path) as cluster:
         cluster.placement.safe_point = 50
@@ -42,7 +42,7 @@ def test_it_is_held_from_the_start_and_then_for_the_next_one(tmp_path: Path) -> 
     assert not told
 
 
-def test_collection_that_was_there_first_is_told(tmp_path: Path) -> None:
+def test_gc_that_has_already_passed_is_reported(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.placement.safe_point = 100
         living = OnlineCluster(cluster.pd_address)
@@ -60,7 +60,7 @@ def test_collection_that_was_there_first_is_told(tmp_path: Path) -> None:
         assert held_in(cluster) == [(100, 60)]
 
 
-def test_a_store_pinned_after_the_hold_was_lost_is_refused(
+def test_new_snapshot_is_rejected_after_the_safe_point_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc_hold, "_MARGIN_SECONDS", HELD_SECONDS)
@@ -77,7 +77,7 @@ def test_a_store_pinned_after_the_hold_was_lost_is_refused(
 
 
 @pytest.mark.thorough
-def test_a_backup_holds_it_and_says_nothing(tmp_path: Path) -> None:
+def test_backup_sets_the_safe_point_silently(tmp_path: Path) -> None:
     with Cluster(tmp_path, stores=1) as cluster:
         cluster.commit(b"k", cluster.now(), start := cluster.now(), b"v")
         pd = ("--pd", cluster.pd_address)
@@ -94,7 +94,7 @@ def test_a_backup_holds_it_and_says_nothing(tmp_path: Path) -> None:
         assert not held_in(cluster)
 
 
-def test_a_backup_goes_on_where_pd_has_http_only(
+def test_backup_continues_if_pd_serves_only_http(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gc_hold, "_PD_SECONDS", 0.2)

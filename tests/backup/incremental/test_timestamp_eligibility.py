@@ -1,7 +1,7 @@
-"""Changes that leave no record of their own time: the next backup of the chain shows them, too.
+"""Test that an incremental backup detects changes that leave no new commit record.
 
-Garbage collection takes a delete away with what it deletes, a dropped table goes without any, and
-what is imported is as old as where it comes from.
+GC removes a delete together with the deleted versions, a dropped table is removed without delete
+records, and imported rows keep their original timestamps.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def assert_same(nights: Nights, name: str = "two", minute: float = 20) -> None:
 
 
 @pytest.mark.parametrize("nights", [None, CIPHER], ids=["plain", "encrypted"], indirect=True)
-def test_rows_that_went_or_came_without_a_record_of_that_time(nights: Nights) -> None:
+def test_rows_added_or_removed_without_a_new_commit_are_detected(nights: Nights) -> None:
     for key in (b"k02", b"k03", b"k04"):
         nights.delete(key, 12)
         nights.store.collect_garbage(key, at(15))
@@ -71,7 +71,7 @@ def test_rows_that_went_or_came_without_a_record_of_that_time(nights: Nights) ->
 
 
 @pytest.mark.parametrize("change", ["late", "deleted", "dropped", "none"])
-def test_ordinary_writes_are_looked_at_where_collection_is_held_back(
+def test_ordinary_writes_need_no_comparison_if_gc_is_held_back(
     nights: Nights, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)  # whatever part of the store they are
@@ -90,7 +90,7 @@ def test_ordinary_writes_are_looked_at_where_collection_is_held_back(
     assert is_compared == (change != "none")
 
 
-def test_what_a_compaction_of_new_files_took_away(
+def test_row_removed_by_a_compaction_of_new_files_is_detected(
     nights: Nights, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proof, "_NEW_BYTES_RATIO", 0)
@@ -109,7 +109,9 @@ def test_what_a_compaction_of_new_files_took_away(
 
 
 @pytest.mark.parametrize("is_collected", [False, True])
-def test_rows_that_come_back_older_than_their_delete(nights: Nights, is_collected: bool) -> None:
+def test_row_reimported_with_a_timestamp_before_its_delete_is_detected(
+    nights: Nights, is_collected: bool
+) -> None:
     """The chain has the delete, and what is there now was committed before it."""
     for key in (b"k02", b"k03", b"k04"):
         nights.delete(key, 12)
@@ -124,7 +126,7 @@ def test_rows_that_come_back_older_than_their_delete(nights: Nights, is_collecte
     assert_same(nights, "four", 40)
 
 
-def test_a_row_that_was_put_back_to_an_older_version(nights: Nights) -> None:
+def test_row_reverted_to_an_older_version_is_detected(nights: Nights) -> None:
     """As by a flashback that is no transaction: its newest version is gone."""
     nights.put(b"k02", 12, b"newer")
     assert_same(nights)
@@ -134,7 +136,7 @@ def test_a_row_that_was_put_back_to_an_older_version(nights: Nights) -> None:
     assert nights.there[b"k02"] == b"older"
 
 
-def test_raw_pairs_whose_deletes_were_collected(tmp_path: Path) -> None:
+def test_garbage_collected_rawkv_deletes_are_detected(tmp_path: Path) -> None:
     """Those of API V2 have versions as rows have, and are collected likewise."""
     store, repository = tmp_path / "store", tmp_path / "repo"
     pairs = [encode(b"r\0\0\0" + key) for key in (b"gone", b"kept", b"late")]
@@ -158,7 +160,7 @@ def test_raw_pairs_whose_deletes_were_collected(tmp_path: Path) -> None:
     assert back_up("two", 20) == {b"r\0\0\0kept": b"value", b"r\0\0\0late": b"late"}
 
 
-def test_rows_whose_deletes_were_collected_in_either_of_two_stores(tmp_path: Path) -> None:
+def test_garbage_collected_deletes_are_detected_in_two_stores(tmp_path: Path) -> None:
     regions = (region(1, b"", b"m", [1]), region(2, b"m", b"", [2]))
     rows = {1: (b"a-gone", b"a-kept"), 2: (b"x-gone", b"x-kept")}
     repository = tmp_path / "repo"
@@ -200,7 +202,7 @@ def test_rows_whose_deletes_were_collected_in_either_of_two_stores(tmp_path: Pat
     assert shown == {b"a-kept": b"v", b"x-kept": b"v", b"a-gone": b"back", b"x-gone": b"back"}
 
 
-def test_a_row_whose_lock_was_decided_is_the_same_once_it_is_committed(nights: Nights) -> None:
+def test_row_with_a_resolved_lock_is_unchanged_once_committed(nights: Nights) -> None:
     """And one whose transaction was rolled back stays what it was."""
     store, start_ts = nights.store, at(12)
     for key in (b"k02", b"k03", b"new"):
@@ -223,7 +225,7 @@ def test_a_row_whose_lock_was_decided_is_the_same_once_it_is_committed(nights: N
 @pytest.mark.parametrize("writes", [1, 9])
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("has_rows", [False, True])
-def test_a_store_that_was_put_back_to_an_older_copy(
+def test_store_replaced_with_an_older_copy_is_detected(
     nights: Nights, monkeypatch: pytest.MonkeyPatch, writes: int, is_flushed: bool, has_rows: bool
 ) -> None:
     """It has the MANIFEST and the files that it had, and perhaps as many writes."""

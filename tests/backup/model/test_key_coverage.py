@@ -1,7 +1,8 @@
-"""What a backup covers: told, kept along chains, and never less than it says without being asked.
+"""Test that a backup reports the keys that it covers, and omits keys only if allowed to.
 
-The rounds play a cluster: regions split, lead here or elsewhere, apply snapshots; maps of PD are
-fresh, old or have gaps. Whatever is restored must be what the cluster had, or be told as missing.
+The random tests simulate a cluster in which Regions split, change leaders and apply snapshots. PD's
+Region maps are current, outdated or have gaps. Every key must be restored as the cluster had it, or
+be reported as missing.
 """
 
 from __future__ import annotations
@@ -193,7 +194,7 @@ def verified(repository: Path, name: str, **options: Any) -> Verification:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_what_is_restored_is_what_the_cluster_had(tmp_path: Path, seed: int) -> None:
+def test_restored_data_matches_the_cluster(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     cluster = new_cluster(tmp_path / "store", rng)
     repository = tmp_path / "repo"
@@ -276,7 +277,9 @@ def cluster(tmp_path: Path) -> Cluster:
     return cluster
 
 
-def test_a_gap_in_the_map_publishes_nothing_unless_asked(cluster: Cluster, tmp_path: Path) -> None:
+def test_gap_in_the_region_map_fails_unless_gaps_are_allowed(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     report = _take(cluster, tmp_path / "repo", HALVES[:1], "b")
     assert report.status == "failed"
     assert [(e.kind, e.start_key, e.end_key) for e in report.errors] == [
@@ -321,7 +324,7 @@ def test_a_region_without_its_data_here_fails(
     assert [(error.region_id, error.kind) for error in report.errors] == [(3, kind)]
 
 
-def test_a_learner_is_named(cluster: Cluster, tmp_path: Path) -> None:
+def test_learner_replica_is_reported(cluster: Cluster, tmp_path: Path) -> None:
     learner = [
         structs.replace(r, peers=(Peer(1, 1, "Learner"), THERE), leader=None) for r in HALVES
     ]
@@ -340,13 +343,15 @@ def test_a_learner_is_named(cluster: Cluster, tmp_path: Path) -> None:
     ]
 
 
-def test_without_a_map_it_is_said_what_nobody_knows(cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_without_a_region_map_warns_of_missing_writes(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     report = backup(cluster.store, tmp_path / "repo", load_regions=whole, end_ts=cluster.tick())
     assert report.status == "ok"
     assert "it is unknown which regions are up to date on this store" in report.notes[0]
 
 
-def test_what_a_base_left_out_is_taken_in_full(cluster: Cluster, tmp_path: Path) -> None:
+def test_keys_missing_from_the_base_are_backed_up_in_full(cluster: Cluster, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     assert _take(cluster, repository, HALVES[:1], "n0", allow_gaps=True).total_kvs == 12
     report = _take(cluster, repository, HALVES, "n1")
@@ -367,7 +372,7 @@ def test_what_a_base_left_out_is_taken_in_full(cluster: Cluster, tmp_path: Path)
 
 
 @pytest.mark.thorough
-def test_what_left_and_came_back_replaces_what_was_there(cluster: Cluster, tmp_path: Path) -> None:
+def test_returning_region_replaces_its_older_data(cluster: Cluster, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     assert _take(cluster, repository, HALVES, "n0").status == "ok"
     gone = _take(cluster, repository, HALVES[:1], "n1", allow_gaps=True)
@@ -381,7 +386,7 @@ def test_what_left_and_came_back_replaces_what_was_there(cluster: Cluster, tmp_p
     assert b"k20" not in held(tmp_path / "r2", cluster.ts)
 
 
-def test_the_newest_is_the_newest_that_is_not_limited(cluster: Cluster, tmp_path: Path) -> None:
+def test_latest_skips_backups_of_a_limited_key_range(cluster: Cluster, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
     windows: tuple[dict[str, Any], ...] = ({}, {"start_key": b"k05", "end_key": b"k07"})
     for name, window in zip(("whole", "part"), windows, strict=True):
@@ -400,7 +405,7 @@ def test_the_newest_is_the_newest_that_is_not_limited(cluster: Cluster, tmp_path
     assert (limited.start_key, limited.end_key) == (b"k05", b"k07")
 
 
-def test_what_is_known_to_fail_is_told_before_the_rest_is_read(
+def test_rejected_region_is_reported_before_other_ranges_are_read(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     region_map = RegionMap.build([HALVES[0], structs.replace(HALVES[1], id=9)])

@@ -1,4 +1,4 @@
-"""How each key of a backup is read and covered, however its ranges and those of its base lie."""
+"""Test how each key is read and recorded, for any layout of a backup's and its base's ranges."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def plan_of(cut: list[tuple[int, int]], left_out: set[int]) -> Plan:
 
 
 @given(cuts, st.sets(st.integers(0, CELLS)), cells, cells)
-def test_each_key_is_read_as_its_base_allows(
+def test_read_mode_of_each_key_depends_on_the_base(
     cut: list[tuple[int, int]], left_out: set[int], there: Cells, proven: Cells
 ) -> None:
     plan = cover.since_base(plan_of(cut, left_out), keys_of(there), keys_of(proven), is_raw=False)
@@ -83,7 +83,7 @@ def manners(covered: Iterable[CoveredKeys]) -> list[list[tuple[int, int | None, 
 
 
 @given(cuts, st.lists(st.sampled_from([0, START]), min_size=CELLS, max_size=CELLS), cells)
-def test_what_was_to_be_compared_and_was_not_counts_as_taken_in_full(
+def test_keys_backed_up_in_full_are_not_marked_as_compared(
     cut: list[tuple[int, int]], starts: list[int], in_full: Cells
 ) -> None:
     covered = [
@@ -96,7 +96,7 @@ def test_what_was_to_be_compared_and_was_not_counts_as_taken_in_full(
 
 
 @given(cuts, cells)
-def test_what_did_not_change_is_covered_since_the_base(
+def test_unchanged_keys_are_marked_as_incremental(
     cut: list[tuple[int, int]], unchanged: Cells
 ) -> None:
     covered = [CoveredKeys(KeyRange(BOUNDS[a], BOUNDS[b]), 0, 90) for a, b in cut]

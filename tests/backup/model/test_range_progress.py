@@ -1,4 +1,4 @@
-"""Large ranges are cut at the files' own boundaries; what comes of it is the whole range."""
+"""Test that large ranges are split at SST file boundaries into pieces that cover them exactly."""
 
 from __future__ import annotations
 
@@ -90,7 +90,9 @@ def assert_tiles(ranges: list[BackupRange], parts: list[BackupRange]) -> None:
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.data(), st.booleans(), st.integers(1, 4), st.integers(1, 12))
-def test_parts_tile_their_ranges(data: st.DataObject, is_raw: bool, jobs: int, size: int) -> None:
+def test_pieces_cover_their_ranges_exactly(
+    data: st.DataObject, is_raw: bool, jobs: int, size: int
+) -> None:
     ranges = data.draw(ranges_in_order(is_raw))
     parts = balance(ranges, data.draw(files(is_raw)), jobs, size)
     assert_tiles(ranges, parts)
@@ -102,7 +104,9 @@ def test_parts_tile_their_ranges(data: st.DataObject, is_raw: bool, jobs: int, s
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.data(), st.booleans())
-def test_what_is_left_and_what_is_done_tile_the_ranges(data: st.DataObject, is_raw: bool) -> None:
+def test_remaining_and_finished_pieces_cover_the_ranges_exactly(
+    data: st.DataObject, is_raw: bool
+) -> None:
     ranges = data.draw(ranges_in_order(is_raw))
     parts = balance(ranges, data.draw(files(is_raw)), 2, 1)
     done = data.draw(st.lists(st.sampled_from(parts), unique_by=span_of))
@@ -116,7 +120,7 @@ def test_what_is_left_and_what_is_done_tile_the_ranges(data: st.DataObject, is_r
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.data(), st.booleans())
-def test_records_of_finished_parts_name_their_span(data: st.DataObject, is_raw: bool) -> None:
+def test_checkpoint_has_the_same_span_as_its_range(data: st.DataObject, is_raw: bool) -> None:
     for brange in data.draw(ranges_in_order(is_raw)):
         record = FinishedRange(1, 1, brange.raw_start_key, brange.raw_end_key, (), ())
         assert finished_span(record, is_raw) == span_of(brange)
@@ -124,7 +128,7 @@ def test_records_of_finished_parts_name_their_span(data: st.DataObject, is_raw: 
 
 @settings(max_examples=rounds(30, soak=1000))
 @given(st.data(), st.booleans(), st.integers(1, 4), st.integers(1, 12))
-def test_parts_by_blob_files_tile_their_ranges(
+def test_pieces_split_by_blob_files_cover_their_ranges_exactly(
     data: st.DataObject, is_raw: bool, jobs: int, size: int
 ) -> None:
     ranges = data.draw(ranges_in_order(is_raw))
@@ -160,7 +164,7 @@ def test_values_in_blob_files_count_as_evenly_spread() -> None:
     assert all(800 <= size <= 1200 for size in sizes)
 
 
-def test_one_job_cuts_nothing() -> None:
+def test_ranges_are_not_split_for_a_single_job() -> None:
     ranges = [range_between(1, b"", b"", False)]
     file = LiveFile(1, "write", 6, 1 << 40, b"z" + memcomparable.encode(b"k") + bytes(8), b"zz", 0)
     assert balance(ranges, [file], 1, 1) == ranges
@@ -189,7 +193,7 @@ def assert_oracle(report: Report, line: OracleLine) -> None:
     assert sums == (line.kvs, line.bytes, line.crc64xor)
 
 
-def test_one_region_in_parts_is_exact_and_tiled(at_rest: Path, tmp_path: Path) -> None:
+def test_split_region_is_backed_up_exactly(at_rest: Path, tmp_path: Path) -> None:
     report = in_parts(at_rest, tmp_path, name="b", start_ts=0, end_ts=END_TS)
     assert_oracle(report, read_oracle(at_rest.parent / f"{at_rest.name}.oracle")[3])
     assert (report.ranges.total, report.ranges.done) == (1, 1)
@@ -199,7 +203,7 @@ def test_one_region_in_parts_is_exact_and_tiled(at_rest: Path, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_windows_in_parts_are_exact(store: str, tmp_path: Path) -> None:
+def test_time_ranges_are_exact_with_split_regions(store: str, tmp_path: Path) -> None:
     path = require_shared() / "stores" / store
     lines = read_oracle(path.parent / f"{store}.oracle")
     for number, line in enumerate(some(*lines[3:5], soak=tuple(lines))):
@@ -207,7 +211,7 @@ def test_windows_in_parts_are_exact(store: str, tmp_path: Path) -> None:
         assert_oracle(in_parts(path, tmp_path, name=f"b{number}", **window), line)
 
 
-def test_a_run_cut_otherwise_takes_up_the_parts(at_rest: Path, tmp_path: Path) -> None:
+def test_resume_reuses_pieces_that_were_split_differently(at_rest: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"name": "b", "end_ts": END_TS, "load_regions": whole}
     cancelled = cut_short(at_rest, tmp_path, piece_size=1, batch_size=1, **options)
     assert (cancelled.status, cancelled.ranges.done) == ("cancelled", 0)
@@ -221,7 +225,7 @@ def test_a_run_cut_otherwise_takes_up_the_parts(at_rest: Path, tmp_path: Path) -
     assert now.keys() == {file.name for file in files_of(tmp_path, "b")}
 
 
-def test_a_raw_store_without_regions_in_parts_is_exact(tmp_path: Path) -> None:
+def test_split_rawkv_store_without_regions_is_exact(tmp_path: Path) -> None:
     real = RestoreRequest(parse_storage(str(require_shared() / "br-raw-v5.2.1")), tmp_path / "db")
     restore(real)
     report = in_parts(tmp_path / "db", tmp_path, name="b", end_ts=END_TS, is_raw=True)
@@ -233,7 +237,7 @@ def test_a_raw_store_without_regions_in_parts_is_exact(tmp_path: Path) -> None:
     assert (report.ranges.total, report.ranges.done, report.files) == (1, 1, 2)
 
 
-def test_the_last_ranges_are_cut_finer_than_the_first():
+def test_last_ranges_are_split_into_smaller_pieces():
     keys = [memcomparable.encode(b"k%03d" % i) for i in range(129)]
     stored = [LiveFile(1, "write", 6, 100, b"z" + key + bytes(8), b"zz", 0) for key in keys[:-1]]
     whole = range_between(1, b"", b"", False)

@@ -1,4 +1,4 @@
-"""Taking parts and sealing them by the command line."""
+"""Run `bkctl backup --part` and `bkctl seal` through the command line."""
 
 from __future__ import annotations
 

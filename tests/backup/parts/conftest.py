@@ -1,4 +1,4 @@
-"""The real cluster's stores, unpacked once; a fleet of them whose parts are taken, not sealed."""
+"""Provide a real cluster's stores, unpacked once, and an unsealed --part backup of them."""
 
 from __future__ import annotations
 

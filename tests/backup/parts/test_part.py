@@ -1,4 +1,4 @@
-"""Parts that wait for one another, chains, locks and encryption, as one machine has them."""
+"""Test --part backups: waiting for other stores, chains, transaction locks and encryption."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def begun(fleet: Fleet, number: int, *more: object) -> subprocess.CompletedProce
     )
 
 
-def test_parts_that_wait_need_one_run_each(dead3: list[Path], tmp_path: Path) -> None:
+def test_stores_that_wait_need_only_one_run_each(dead3: list[Path], tmp_path: Path) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
     with ThreadPoolExecutor() as threads:
         for done in threads.map(lambda number: begun(fleet, number, "--wait", "50s"), range(3)):
@@ -77,7 +77,7 @@ def test_parts_that_wait_need_one_run_each(dead3: list[Path], tmp_path: Path) ->
     assert figures(done_seal.document) == FIGURES
 
 
-def test_a_part_that_comes_after_garbage_collection_is_refused(
+def test_store_backup_after_gc_has_passed_is_rejected(
     dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", end_ts=END_TS)
@@ -89,14 +89,14 @@ def test_a_part_that_comes_after_garbage_collection_is_refused(
     assert "GC may have removed versions" in refused.stderr
 
 
-def test_waiting_ends(dead3: list[Path], tmp_path: Path) -> None:
+def test_waiting_for_other_stores_times_out(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(2, "--wait", "1s")
     assert done.code == 3
     assert "--part has not run for store 2, 3" in done.document["left"][0]
     assert "--wait timed out" in done.stderr
 
 
-def test_chains_go_on_from_what_was_sealed(dead3: list[Path], tmp_path: Path) -> None:
+def test_incremental_backup_continues_from_a_sealed_one(dead3: list[Path], tmp_path: Path) -> None:
     full, last = window_of("full1"), window_of("full2")
     storage = tmp_path / "repository"
     first = Fleet(dead3, storage, name="a", incremental=True, end_ts=full["end_ts"])
@@ -115,7 +115,7 @@ def test_chains_go_on_from_what_was_sealed(dead3: list[Path], tmp_path: Path) ->
     assert figures(merged.document) == figures(last), merged.stderr
 
 
-def test_a_chain_goes_on_though_all_came_from_one_store(taken: Fleet) -> None:
+def test_chain_continues_if_all_files_came_from_one_store(taken: Fleet) -> None:
     assert taken.seal().code == 0
     assert len({path.name.partition("_")[0] for path in taken.folder.glob("*.sst")}) == 1
     keys = {name: ACKED[name] for name in ("start_key", "end_key")}
@@ -137,7 +137,7 @@ def test_a_chain_goes_on_though_all_came_from_one_store(taken: Fleet) -> None:
     assert together.code == 0, together.stderr
 
 
-def test_a_base_that_is_not_the_newest_any_more(dead3: list[Path], tmp_path: Path) -> None:
+def test_seal_fails_if_the_base_is_no_longer_the_newest(dead3: list[Path], tmp_path: Path) -> None:
     storage = tmp_path / "repository"
     keys = {name: ACKED[name] for name in ("start_key", "end_key")}
     times = [window_of(name)["end_ts"] for name in ("full1", "full2", "acked")]
@@ -181,7 +181,7 @@ def decided(decided_once: Fleet, tmp_path: Path) -> Fleet:
     return locked(decided_once.stores, tmp_path / "repository")
 
 
-def test_locks_of_a_dead_cluster_are_decided_as_at_one_place(decided: Fleet) -> None:
+def test_offline_locks_are_resolved_as_on_a_single_machine(decided: Fleet) -> None:
     fleet = decided
     done = fleet.seal()
     assert done.code == 0, done.stderr
@@ -192,7 +192,7 @@ def test_locks_of_a_dead_cluster_are_decided_as_at_one_place(decided: Fleet) -> 
     assert any(lock.get("presumed") for lock in together["decided_locks"])
 
 
-def test_what_is_presumed_holds_for_the_same_states_only(decided: Fleet) -> None:
+def test_inferred_lock_outcomes_require_unchanged_raft_states(decided: Fleet) -> None:
     fleet = decided
     state = state_of(fleet, 1)
     elsewhere = [
@@ -213,7 +213,7 @@ def test_what_is_presumed_holds_for_the_same_states_only(decided: Fleet) -> None
     assert fleet.seal().code == 0
 
 
-def test_locks_that_nobody_here_can_decide(
+def test_unresolvable_locks_prevent_sealing(
     dead3: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fleet = locked(dead3, tmp_path / "repository")
@@ -240,7 +240,7 @@ def test_locks_that_nobody_here_can_decide(
     assert not (fleet.folder / "backupmeta").exists()
 
 
-def test_files_are_encrypted_alike(dead3: list[Path], tmp_path: Path) -> None:
+def test_all_stores_use_the_same_encryption(dead3: list[Path], tmp_path: Path) -> None:
     key = tmp_path / "key"
     key.write_text("ab" * 16)
     key.chmod(0o600)
@@ -254,7 +254,7 @@ def test_files_are_encrypted_alike(dead3: list[Path], tmp_path: Path) -> None:
     assert bkctl(*deep, "--crypter.method", "aes128-ctr", "--crypter.key-file", key).code == 0
 
 
-def test_the_report_is_read_back(taken: Fleet) -> None:
+def test_sealed_report_lists_the_per_store_backups(taken: Fleet) -> None:
     done = taken.seal()
     assert [(part["store_id"], part["ranges"]) for part in done.document["parts"]] == [
         (1, 0),

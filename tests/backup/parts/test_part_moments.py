@@ -1,4 +1,4 @@
-"""Parts of a running cluster, each as of a moment of its own: all decided before is there."""
+"""Test that stores backed up at different times still include all earlier commits."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ pytestmark = pytest.mark.thorough
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_what_was_decided_before_the_first_part_is_there(tmp_path: Path, part: int) -> None:
+def test_writes_committed_before_the_first_store_backup_are_included(
+    tmp_path: Path, part: int
+) -> None:
     seen: Counter[str] = Counter()
     for seed in range(part, ROUNDS, PARTS):
         cluster = Cluster(1_000_000 + seed)

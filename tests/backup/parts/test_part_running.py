@@ -1,4 +1,4 @@
-"""Parts of stores that are in use, parts that are cut off, and parts that meet in a bucket."""
+"""Test --part backups of running stores, interrupted ones, and ones in object storage."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ pytestmark = pytest.mark.thorough
 END_MS = END_TS >> 18
 
 
-def test_a_running_store_needs_some_seconds_more() -> None:
+def test_running_store_needs_a_margin_after_end_ts() -> None:
     assert not is_end_ts_safely_past(END_TS, END_MS - 1, is_live=False)
     assert is_end_ts_safely_past(END_TS, END_MS, is_live=False)
     assert not is_end_ts_safely_past(END_TS, END_MS + 9_999, is_live=True)
     assert is_end_ts_safely_past(END_TS, END_MS + 10_000, is_live=True)
 
 
-def test_running_stores_make_a_backup(dead3: list[Path], tmp_path: Path) -> None:
+def test_running_stores_can_be_backed_up_and_sealed(dead3: list[Path], tmp_path: Path) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
     with ExitStack() as held:
         for store in dead3:
@@ -52,7 +52,7 @@ def test_running_stores_make_a_backup(dead3: list[Path], tmp_path: Path) -> None
 
 @pytest.mark.xdist_group("object-stores")
 @pytest.mark.parametrize("kind", some("gcs", soak=("s3", "azblob")))
-def test_parts_meet_in_a_bucket_which_keeps_the_backup(
+def test_stores_coordinate_through_a_bucket_with_retention(
     dead3: list[Path], kind: str, endpoints: Endpoints
 ) -> None:
     with keeping(kind, endpoints[kind]) as url_of:
@@ -67,7 +67,7 @@ def test_parts_meet_in_a_bucket_which_keeps_the_backup(
         assert is_all_kept(url, fleet.name)
 
 
-def test_a_part_that_was_cut_off_goes_on(dead3: list[Path], tmp_path: Path) -> None:
+def test_interrupted_store_backup_resumes(dead3: list[Path], tmp_path: Path) -> None:
     fleet = Fleet(dead3, tmp_path / "repository", **ACKED)
     fleet.parts(0, 1)
     killed = beside(*_words(fleet, 0), script=_KILLED)
@@ -98,7 +98,7 @@ def _words(fleet: Fleet, number: int) -> list[object]:
     ]
 
 
-def test_the_remedy_can_be_pasted(dead3: list[Path], tmp_path: Path) -> None:
+def test_suggested_commands_run_as_printed(dead3: list[Path], tmp_path: Path) -> None:
     fleet = Fleet(dead3, tmp_path / "my repository", compression="lz4", **ACKED)
     fleet.parts(1, 0)
     for _ in range(4):
@@ -111,7 +111,7 @@ def test_the_remedy_can_be_pasted(dead3: list[Path], tmp_path: Path) -> None:
     assert figures(done.document) == FIGURES
 
 
-def test_the_example_makes_a_backup(dead3: list[Path], tmp_path: Path) -> None:
+def test_example_script_creates_a_backup(dead3: list[Path], tmp_path: Path) -> None:
     tools = tmp_path / "bin"
     tools.mkdir()
     for name, text in (

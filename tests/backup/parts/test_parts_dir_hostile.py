@@ -1,4 +1,4 @@
-"""What lies in a backup's folder may be anyone's: never a traceback, never a wrong backup of it."""
+"""Test that corrupt files in a backup directory never cause a traceback or a wrong backup."""
 
 from __future__ import annotations
 
@@ -54,7 +54,9 @@ def changed(data: bytes, rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_is_changed_anyhow(taken_once: Fleet, tmp_path: Path, seed: int) -> None:
+def test_random_file_corruption_never_seals_a_wrong_backup(
+    taken_once: Fleet, tmp_path: Path, seed: int
+) -> None:
     rng = random.Random(seed)
     codes = set()
     for _ in range(COUNT):
@@ -73,7 +75,9 @@ def test_what_is_changed_anyhow(taken_once: Fleet, tmp_path: Path, seed: int) ->
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_states_that_say_anything(taken_once: Fleet, tmp_path: Path, seed: int) -> None:
+def test_arbitrary_state_values_never_cause_a_traceback(
+    taken_once: Fleet, tmp_path: Path, seed: int
+) -> None:
     rng = random.Random(seed)
     for _ in range(COUNT):
         fleet = fresh(taken_once, tmp_path / "repository")
@@ -107,7 +111,7 @@ def signed(data: bytes) -> bytes:
     "content",
     [b"", b"{}", b"[" * 100_000, b'{"format": 1}', b'{"format": 2}', b"null", b"\xff" * 100],
 )
-def test_what_is_no_state(taken_once: Fleet, tmp_path: Path, content: bytes) -> None:
+def test_invalid_state_file_is_rejected(taken_once: Fleet, tmp_path: Path, content: bytes) -> None:
     fleet = fresh(taken_once, tmp_path / "repository")
     for data in (content, signed(content)):
         (fleet.folder / "parts/store-2.state").write_bytes(data)

@@ -1,6 +1,6 @@
-"""Parts of clusters that were cut off at any moment, run in any order: sealed is exact, or refused.
+"""Test that sealing is exact or rejected, for clusters stopped at any time and any store order.
 
-The verdicts are the model's own.
+The expected results come from the cluster model.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def taken_of(folder: Folder) -> list[Taken]:
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_what_is_sealed_has_all_that_was_decided(tmp_path: Path, part: int) -> None:
+def test_sealed_backup_has_all_committed_writes(tmp_path: Path, part: int) -> None:
     seen: Counter[str] = Counter()
     for seed in range(part, ROUNDS, PARTS):
         played = play(seed, tmp_path / str(seed))

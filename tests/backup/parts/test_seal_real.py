@@ -1,4 +1,4 @@
-"""Parts of a real cluster's stores make the backup that the stores together make."""
+"""Test that sealed per-store backups of a real cluster match a backup of all stores at once."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def figures(report: Any) -> tuple[object, ...]:
 @pytest.mark.parametrize(
     "name", some("inc13", soak=("acked", "full1", "full2", "full3", "inc12", "mid"))
 )
-def test_windows_are_as_tikv_backs_them_up(stores: list[Path], tmp_path: Path, name: str) -> None:
+def test_sealed_backups_match_those_of_tikv(stores: list[Path], tmp_path: Path, name: str) -> None:
     window = window_of(name)
     fleet = Fleet(stores, tmp_path / "repository", name=name, **options_of(window))
     fleet.parts(0, 1, 2, 0)
@@ -66,7 +66,7 @@ def _files(fleet: Fleet) -> list[str]:
         return [file.name for file in BackupDir(storage, fleet.name).read_meta().files]
 
 
-def test_two_stores_after_a_power_loss_have_all_that_was_acknowledged(tmp_path: Path) -> None:
+def test_two_stores_have_all_acknowledged_writes_after_power_loss(tmp_path: Path) -> None:
     stores = unpack("dead3", tmp_path)
     cut(stores[0] / "db/000018.log", 998_903)
     cut(stores[1] / "db/000018.log", 125_820)
@@ -98,7 +98,7 @@ def test_one_store_alone_is_refused_with_the_remedy(stores: list[Path], tmp_path
     assert fleet.seal().code == 0
 
 
-def test_a_minority_is_marked(stores: list[Path], tmp_path: Path) -> None:
+def test_regions_without_a_quorum_are_reported(stores: list[Path], tmp_path: Path) -> None:
     options = options_of(window_of("acked"))
     fleet = Fleet(stores, tmp_path / "repository", allow_minority=True, **options)
     fleet.parts(2)

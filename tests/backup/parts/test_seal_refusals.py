@@ -1,4 +1,4 @@
-"""What is missing, stale, doubled or damaged is refused, with what to run where."""
+"""Test how seal handles missing, outdated, duplicate or corrupt data, and what it advises."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def state_of(fleet: Fleet, store: int) -> PartState:
         return state
 
 
-def test_a_range_that_is_not_done(taken: Fleet) -> None:
+def test_unfinished_range_is_rejected(taken: Fleet) -> None:
     for path in taken.folder.glob(f"parts-done/store-{CHOSEN}/*"):
         path.unlink()
     refused(taken, f"replica is on store {CHOSEN}, whose --part run has not backed up")
@@ -67,7 +67,7 @@ def test_a_range_that_is_not_done(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_part_that_is_gone(taken: Fleet) -> None:
+def test_missing_state_file_is_rejected(taken: Fleet) -> None:
     (taken.folder / f"parts/store-{CHOSEN}.state").unlink()
     # The two others are a majority, and one of them has to do what the third had done.
     done = taken.seal()
@@ -77,7 +77,7 @@ def test_a_part_that_is_gone(taken: Fleet) -> None:
 
 
 @pytest.mark.thorough
-def test_a_part_of_another_window(taken: Fleet) -> None:
+def test_store_backup_with_another_time_range_is_rejected(taken: Fleet) -> None:
     done = taken.part(FIRST, "--end-ts", END_TS + 1)
     assert done.code == 2
     assert "was started with end_ts" in done.stderr
@@ -87,7 +87,7 @@ def test_a_part_of_another_window(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_state_from_before_the_end(taken: Fleet) -> None:
+def test_state_from_before_end_ts_is_rejected(taken: Fleet) -> None:
     end_ms = END_TS >> 18
     rewrite(taken, CHOSEN, pinned_ms=end_ms - 1)
     refused(taken, "before --end-ts was safely past")
@@ -97,7 +97,7 @@ def test_a_state_from_before_the_end(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_state_that_the_storage_had_too_early(taken: Fleet) -> None:
+def test_state_written_before_end_ts_by_the_storage_clock_is_rejected(taken: Fleet) -> None:
     import os
 
     path = taken.folder / f"parts/store-{CHOSEN}.state"
@@ -106,13 +106,13 @@ def test_a_state_that_the_storage_had_too_early(taken: Fleet) -> None:
     refused(taken, "before --end-ts was safely past")
 
 
-def test_a_store_of_another_cluster(taken: Fleet) -> None:
+def test_store_of_another_cluster_is_rejected(taken: Fleet) -> None:
     ident = structs.replace(state_of(taken, CHOSEN).ident, cluster_id=1)
     rewrite(taken, CHOSEN, ident=ident)
     refused(taken, "it belongs to cluster 1, not 77117")
 
 
-def test_more_that_is_decided_than_applied(taken: Fleet) -> None:
+def test_unapplied_committed_entries_are_rejected(taken: Fleet) -> None:
     state = state_of(taken, CHOSEN)
     behind = [
         structs.replace(each, applied_to=each.applied_to - 1) for each in state.replica_statuses
@@ -124,7 +124,7 @@ def test_more_that_is_decided_than_applied(taken: Fleet) -> None:
 
 
 @pytest.mark.thorough
-def test_a_file_that_is_damaged_or_gone(taken: Fleet) -> None:
+def test_corrupt_or_missing_sst_file_is_rejected(taken: Fleet) -> None:
     first, second = sorted(taken.folder.glob("*.sst"))
     data = bytearray(first.read_bytes())
     data[len(data) // 2] ^= 1
@@ -140,7 +140,7 @@ def test_a_file_that_is_damaged_or_gone(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_what_is_done_stays(taken: Fleet) -> None:
+def test_repeated_run_keeps_finished_ranges(taken: Fleet) -> None:
     before = sorted(taken.folder.glob("*.sst"))
     done = taken.part(FIRST)
     assert (done.code, done.document["resumed"]) == (0, 1)
@@ -148,7 +148,7 @@ def test_what_is_done_stays(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_state_that_is_damaged_or_of_another_store(taken: Fleet) -> None:
+def test_corrupt_or_misplaced_state_file_is_rejected(taken: Fleet) -> None:
     path = taken.folder / f"parts/store-{CHOSEN}.state"
     whole = path.read_bytes()
     path.write_bytes(whole.replace(b'"last_index": ', b'"last_index": 1', 1))
@@ -159,7 +159,7 @@ def test_a_state_that_is_damaged_or_of_another_store(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_record_that_names_files_of_others(taken: Fleet) -> None:
+def test_checkpoint_with_files_of_another_store_is_rejected(taken: Fleet) -> None:
     with open_storage(parse_storage(str(taken.storage))) as storage:
         (finished,) = PartsFolder(storage, taken.name).records(CHOSEN)
         files = []
@@ -176,14 +176,14 @@ def test_a_record_that_names_files_of_others(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_a_backup_that_is_being_deleted(taken: Fleet) -> None:
+def test_partially_deleted_backup_is_rejected(taken: Fleet) -> None:
     lock = taken.folder / "backup.lock"
     lock.write_text(lock.read_text().replace("{", '{"deleted": true, ', 1))
     for done in (taken.seal(), taken.part(FIRST)):
         assert (done.code, "is partially deleted" in done.stderr) == (2, True), done.stderr
 
 
-def test_the_end_is_told_to_who_watches(taken: Fleet, tmp_path: Path) -> None:
+def test_seal_writes_metrics_and_runs_hooks(taken: Fleet, tmp_path: Path) -> None:
     metrics, told = tmp_path / "bkctl.prom", tmp_path / "told"
     done = taken.seal("--metrics-file", metrics, "--on-success", f"cat > {told}")
     assert done.code == 0, done.stderr
@@ -191,7 +191,7 @@ def test_the_end_is_told_to_who_watches(taken: Fleet, tmp_path: Path) -> None:
     assert figures(json.loads(told.read_text())) == FIGURES
 
 
-def test_ranges_that_two_stores_did(taken: Fleet) -> None:
+def test_range_backed_up_by_two_stores_is_used_once(taken: Fleet) -> None:
     own, other = (taken.folder / f"parts-done/store-{number}" for number in (CHOSEN, 3))
     shutil.rmtree(other, ignore_errors=True)
     shutil.copytree(own, other)
@@ -199,7 +199,7 @@ def test_ranges_that_two_stores_did(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_ranges_that_need_not_be_read(taken: Fleet) -> None:
+def test_unchanged_ranges_are_sealed_without_files(taken: Fleet) -> None:
     (record,) = taken.folder.glob(f"parts-done/store-{CHOSEN}/*.json")
     state = state_of(taken, CHOSEN)
     with open_storage(parse_storage(str(taken.storage))) as storage:
@@ -217,7 +217,7 @@ def test_ranges_that_need_not_be_read(taken: Fleet) -> None:
     assert [path.name for path in taken.folder.glob("*.sst")] == []
 
 
-def test_an_older_log_of_a_store(taken: Fleet) -> None:
+def test_store_with_an_older_raft_log_is_rejected(taken: Fleet) -> None:
     state = state_of(taken, CHOSEN)
     newer = [
         structs.replace(each, last_index=each.last_index + 1) for each in state.replica_statuses
@@ -235,7 +235,7 @@ def test_an_older_log_of_a_store(taken: Fleet) -> None:
 
 
 @pytest.mark.thorough
-def test_a_damaged_copy_of_a_store(taken: Fleet, tmp_path: Path) -> None:
+def test_corrupt_copy_of_a_store_is_rejected(taken: Fleet, tmp_path: Path) -> None:
     copy = unpack("dead3", tmp_path)[FIRST]
     log = copy / "raft-engine/0000000000000001.raftlog"
     cut(log, _last_sound(log) - 20_000)
@@ -252,7 +252,7 @@ def _last_sound(log: Path) -> int:
     return len(log.read_bytes().rstrip(b"\0"))
 
 
-def test_what_is_sealed_is_closed(taken: Fleet) -> None:
+def test_sealed_backup_accepts_no_further_runs(taken: Fleet) -> None:
     sealed(taken)
     for done, what in (
         (taken.seal(), "is already a complete backup"),
@@ -262,7 +262,7 @@ def test_what_is_sealed_is_closed(taken: Fleet) -> None:
         assert what in done.stderr
 
 
-def test_what_is_no_backup_in_parts(taken: Fleet, tmp_path: Path) -> None:
+def test_part_and_ordinary_backups_cannot_be_mixed(taken: Fleet, tmp_path: Path) -> None:
     nothing = Fleet(taken.stores, taken.storage, name="nothing")
     assert "was never started" in nothing.seal().stderr
     whole = Fleet(taken.stores[1:], tmp_path / "other", name="whole", **ACKED)
@@ -291,7 +291,7 @@ def test_what_is_no_backup_in_parts(taken: Fleet, tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_one_run_at_a_time(taken: Fleet) -> None:
+def test_concurrent_runs_for_a_store_are_locked_out(taken: Fleet) -> None:
     with open_storage(parse_storage(str(taken.storage))) as storage:
         parts_folder = PartsFolder(storage, taken.name)
         with parts_folder.lock(CHOSEN, "backup --part", lambda message: None):
@@ -307,7 +307,7 @@ def test_one_run_at_a_time(taken: Fleet) -> None:
     sealed(taken)
 
 
-def test_other_commands_know_it_for_unfinished(taken: Fleet) -> None:
+def test_other_commands_treat_an_unsealed_backup_as_incomplete(taken: Fleet) -> None:
     shown = bkctl("list", "--storage", taken.storage)
     assert "per-store backups: 3, not sealed yet" in shown.stdout
     assert bkctl("show", taken.name, "--storage", taken.storage).code == 0
@@ -333,7 +333,7 @@ def test_other_commands_know_it_for_unfinished(taken: Fleet) -> None:
         (("--wait", "soon"), "--wait"),
     ],
 )
-def test_options_that_do_not_fit(
+def test_incompatible_options_are_rejected(
     dead3: list[Path], tmp_path: Path, options: tuple[object, ...], what: str
 ) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, *options)
@@ -341,7 +341,7 @@ def test_options_that_do_not_fit(
     assert not (tmp_path / "repository").exists()
 
 
-def test_a_part_is_one_stores(dead3: list[Path], tmp_path: Path) -> None:
+def test_part_takes_one_store_and_wait_requires_part(dead3: list[Path], tmp_path: Path) -> None:
     done = Fleet(dead3, tmp_path / "repository", **ACKED).part(0, "--db", dead3[1])
     assert (done.code, "specify one --db" in done.stderr) == (2, True)
     plain = bkctl("backup", "--db", dead3[0], "--wait", "5m", "--region-map", "store")

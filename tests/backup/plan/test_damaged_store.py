@@ -1,4 +1,4 @@
-"""What is saved of stores that were damaged at random, held against their backups from before."""
+"""Test --skip-damaged on randomly corrupted stores, against backups taken before the corruption."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def sst_files(store: Path, *families: str) -> list[Path]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(1, 60)))
-def test_what_is_saved_is_true_and_what_is_not_is_told(tmp_path: Path, seed: int) -> None:
+def test_saved_keys_are_correct_and_lost_keys_are_reported(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     store = tmp_path / "store"
     layered = LayeredStore(store, rng.choice(["zstd", "lz4", "none"]), 4000, rng)
@@ -88,7 +88,7 @@ def test_what_is_saved_is_true_and_what_is_not_is_told(tmp_path: Path, seed: int
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_a_value_written_twice_is_lost_with_the_newer_one(
+def test_overwritten_value_does_not_replace_a_lost_newer_one(
     tmp_path: Path, is_committed: bool
 ) -> None:
     """As large transactions write it; the older one must not stand for it, locked or not."""
@@ -112,7 +112,7 @@ def test_a_value_written_twice_is_lost_with_the_newer_one(
     assert pairs_of(tmp_path / "r", "n-partial") == [(b"a", b"newer" * 100)]
 
 
-def test_a_lock_that_nobody_can_make_sense_of_costs_its_key_alone(tmp_path: Path) -> None:
+def test_unresolvable_lock_loses_only_its_own_key(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as tikv:
         for key in (b"primary", b"locked", b"other"):
             tikv.must_prewrite_put(key, b"v", key, 10)
@@ -126,7 +126,7 @@ def test_a_lock_that_nobody_can_make_sense_of_costs_its_key_alone(tmp_path: Path
     assert pairs_of(tmp_path / "r", "n-partial") == [(b"other", b"v")]
 
 
-def test_raw_pairs_are_lost_with_their_own_values_alone(tmp_path: Path) -> None:
+def test_only_rawkv_keys_with_corrupt_values_are_lost(tmp_path: Path) -> None:
     store = tmp_path / "store"
     with TitanStore(store, per_file=10) as titan:
         for number in range(100):

@@ -1,4 +1,4 @@
-"""Plans that are made again: a model of a cluster that changes, its PD, and one store of it."""
+"""Test replanning with a model of a changing cluster, its PD and one of its stores."""
 
 from __future__ import annotations
 
@@ -285,7 +285,7 @@ def maps_of(*listings: list[Region]) -> list[RegionMap]:
 
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("newest", [[LEFT, RIGHT], [LEFT, MOVED]])
-def test_pd_may_tell_of_a_change_at_the_last_try(count: int, newest: list[Region]) -> None:
+def test_region_change_is_picked_up_on_the_last_attempt(count: int, newest: list[Region]) -> None:
     opened = Moving([Store(((LEFT, RIGHT), ()), is_live=False)])
     found = settled(opened, maps_of(*[[OLD]] * count, newest))
     assert found.refused == ()
@@ -298,7 +298,7 @@ def test_pd_may_tell_of_a_change_at_the_last_try(count: int, newest: list[Region
     )
 
 
-def test_after_three_tries_what_is_proved_is_read_and_the_rest_reported() -> None:
+def test_after_three_attempts_safe_ranges_are_read_and_others_fail() -> None:
     opened = Moving([Store(((LEFT, RIGHT), ()), is_live=False)])
     found = settled(opened, maps_of(*[[OLD]] * 4, [LEFT, RIGHT]))
     assert found.refused == ()
@@ -313,7 +313,7 @@ def test_after_three_tries_what_is_proved_is_read_and_the_rest_reported() -> Non
     ]
 
 
-def test_a_static_map_is_read_once_more_and_then_the_records_count() -> None:
+def test_static_map_is_reloaded_once_before_store_metadata_is_used() -> None:
     reads = []
 
     def load(source: object) -> Any:
@@ -326,7 +326,7 @@ def test_a_static_map_is_read_once_more_and_then_the_records_count() -> None:
     assert len(found.notes) == 1
 
 
-def test_a_merge_of_what_is_led_here_is_read_and_of_others_is_not() -> None:
+def test_merged_region_is_read_only_if_this_store_led_all_of_it() -> None:
     merged = region(1, b"", b"", 4)
     store = Store(((merged,), (replace(RIGHT, epoch=RegionEpoch(2, 3)),)), is_live=False)
     found = settled(Moving([store]), maps_of([LEFT, RIGHT]))
@@ -336,7 +336,7 @@ def test_a_merge_of_what_is_led_here_is_read_and_of_others_is_not() -> None:
     assert [each.region_id for each in found.plan.skipped] == [2]
 
 
-def test_a_store_that_has_not_split_yet_is_not_read_by_its_old_record() -> None:
+def test_store_that_has_not_applied_a_split_is_not_read() -> None:
     behind = Store(((OLD,), ()), is_live=False)
     found = settled(Moving([behind]), maps_of([LEFT, RIGHT]))
     assert [each.kind for each in found.refused] == ["epoch_not_match", "region_not_found"]
@@ -351,7 +351,7 @@ def replace_live(regions: tuple[Region, ...]) -> Store:
     return Store((regions, ()), is_live=True)
 
 
-def test_without_a_raft_log_or_a_leader_or_with_other_peers_nothing_is_proved() -> None:
+def test_store_metadata_needs_a_raft_log_a_leader_and_the_same_peers() -> None:
     bare = Store(((LEFT, RIGHT), ()), is_live=False)
     bare.replica_statuses = ()
     assert settled(Moving([bare]), maps_of([OLD])).refused
@@ -364,7 +364,7 @@ def test_without_a_raft_log_or_a_leader_or_with_other_peers_nothing_is_proved() 
         assert settled(Moving([store]), maps_of([told])).refused, told
 
 
-def test_what_a_region_that_is_led_elsewhere_took_in_and_split_off_is_not_read() -> None:
+def test_keys_merged_into_and_split_from_a_remote_region_are_not_read() -> None:
     """Region 2 was merged into region 3, which then split these keys off again as region 4."""
     third = replace(region(3, b"10", b"", 2), leader=Peer(102, 2))
     told = [LEFT, region(2, b"05", b"10", 2), third]

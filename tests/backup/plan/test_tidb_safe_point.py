@@ -1,4 +1,4 @@
-"""How far garbage collection has come, as a TiDB's own table tells it."""
+"""Test reading the GC safe point from TiDB's table mysql.tidb."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.tidb.stores import START_TS
         ("soon", None),
     ],
 )
-def test_times(text: str, moment: str | None) -> None:
+def test_parse_time(text: str, moment: str | None) -> None:
     assert parse_time(text) == (None if moment is None else parse_timestamp(moment))
 
 
-def test_of_several_stores_the_latest_counts(tmp_path: Path) -> None:
+def test_latest_safe_point_of_several_stores_is_used(tmp_path: Path) -> None:
     """Some have died before the others."""
     for day in ("04", "06", "05"):
         with TikvStore(tmp_path / day) as store:

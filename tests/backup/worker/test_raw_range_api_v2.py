@@ -1,4 +1,4 @@
-"""Raw pairs of API V2: full and incremental backups of random histories, restored and compared."""
+"""Test full and incremental backups of API V2 RawKV data by restoring random histories."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def held(path: Path, end_ts: int) -> dict[bytes, bytes]:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(1, 40)))
-def test_histories_come_back_as_of_each_backup(tmp_path: Path, seed: int) -> None:
+def test_random_histories_are_restored_as_of_each_backup(tmp_path: Path, seed: int) -> None:
     rng, nights = random.Random(seed), rounds(3, soak=4)
     history = RawHistory(rng)
     store, repository = tmp_path / "store", tmp_path / "repo"
@@ -132,7 +132,7 @@ def test_histories_come_back_as_of_each_backup(tmp_path: Path, seed: int) -> Non
             assert found.status == "ok", found
 
 
-def test_a_window_of_keys_is_one_of_raw_keys(tmp_path: Path) -> None:
+def test_key_range_must_be_within_the_rawkv_prefix(tmp_path: Path) -> None:
     history = RawHistory(random.Random(3))
     history.play(tmp_path / "store", 60)
     start, end = b"r\x00\x00\x01", b"r\x00\x00\x02"
@@ -145,7 +145,7 @@ def test_a_window_of_keys_is_one_of_raw_keys(tmp_path: Path) -> None:
         take(tmp_path / "store", tmp_path / "repo", end_ts=history.now, start_key=b"t")
 
 
-def test_raw_pairs_without_timestamps_have_no_start(tmp_path: Path) -> None:
+def test_start_ts_is_rejected_for_rawkv_without_timestamps(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         store.put_raw(b"a", b"v")
     with pytest.raises(
@@ -154,7 +154,7 @@ def test_raw_pairs_without_timestamps_have_no_start(tmp_path: Path) -> None:
         take(tmp_path / "store", tmp_path / "repo", end_ts=1 << 60, start_ts=1)
 
 
-def test_what_it_is_complete_through_is_told_by_its_newest_pair(tmp_path: Path) -> None:
+def test_recovery_point_follows_the_newest_rawkv_write(tmp_path: Path) -> None:
     """Else each night would count as of long ago, and one would be kept of a week."""
     history = RawHistory(random.Random(1))
     history.second = int(time.time()) - 900

@@ -1,4 +1,4 @@
-"""A backup that takes blocks over as they are stored holds what one that makes all anew does."""
+"""Test that copying stored SST blocks gives the same records as rebuilding them."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def window(rng: random.Random, number: int) -> dict[str, Any]:
     }
 
 
-def test_records_are_the_same(tmp_path: Path) -> None:
+def test_reusing_blocks_does_not_change_the_records(tmp_path: Path) -> None:
     rng = random.Random(ROWS)
     seen: Counter[str] = Counter()
     taken: Counter[str] = Counter()
